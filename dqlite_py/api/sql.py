@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, closing
 from dataclasses import replace
@@ -142,6 +143,28 @@ class _SqlHandlers:
         finally:
             await transaction.abort()
 
+    async def hold_temporary(
+        self, requests: AsyncIterator[pb.HoldTemporaryRequest], send: SendResponse, call: CallContext
+    ) -> None:
+        """Send a new ID for a client's temporary tables, which is valid until the client ends the call."""
+        first, auth_cache = await anext(requests, None), self._service.auth_cache
+        if first is None:
+            return
+        require = partial(require_write_permission, database=first.database)
+
+        async def hold(caller: Caller | None) -> None:
+            await self._service.temporary_tables.read_barrier()  # for the current permissions
+            require(await auth_cache.committed_state(), caller)
+            async with (
+                self._service.temporary_tables.hold(caller, first.database) as hold_id,
+                cancel_on_revocation(auth_cache, caller, require),
+            ):
+                await send_with_timeout(send, pb.HoldTemporaryResponse(temporary_id=hold_id))
+                async for _ in requests:
+                    await asyncio.sleep(0)  # a flood of messages must not monopolize the event loop
+
+        await self._as_caller(call, hold)
+
     async def backup(self, request: pb.BackupRequest, send: SendResponse, call: CallContext) -> None:
         """Stream a database file in chunks. The last chunk carries the SHA-256 of the whole file.
 
@@ -246,6 +269,7 @@ def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
         make_route(_SQL + "Read", handlers.read, Access.SERVICE_AUTHORIZES, fast_path=service.query_unary_encoded),
         make_route(_SQL + "Snapshot", handlers.snapshot, Access.PUBLIC),
         make_route(_SQL + "Transact", handlers.transact, Access.PUBLIC),
+        make_route(_SQL + "HoldTemporary", handlers.hold_temporary, Access.PUBLIC),
         make_route(_SQL + "Backup", handlers.backup, Access.PUBLIC),
         make_route(_SQL + "Restore", handlers.restore, Access.PUBLIC),
         make_route(

@@ -52,7 +52,7 @@ class AsyncBlob:
         self._session = session
         self._lock = lock
         self._target = sql_pb2.TransactRequest.WriteBlob(table=table, column=column, rowid=rowid)
-        self._query = f"FROM {quote_identifier(table)} WHERE rowid = ?"
+        self._query = f"FROM main.{quote_identifier(table)} WHERE rowid = ?"
         # Qualify the column, because SQLite takes an unknown quoted name for a string.
         self._value = f"{quote_identifier(table)}.{quote_identifier(column)}"
         self._column = f"CAST({self._value} AS BLOB)"

@@ -16,6 +16,7 @@ from dqlite_py.client import statements
 from dqlite_py.client.exceptions import INTERRUPTED_MESSAGE, Error, TransactionLost
 from dqlite_py.client.rows import DML_VERBS
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.client.temporary_tables import creates_temporary_object
 
 MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
 MAX_BATCH_STATEMENTS = 1000
@@ -58,7 +59,7 @@ class ScriptRunner:
         self._session = session
         self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
         self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
-        self._declares_foreign_key = self._declares_deferred = False
+        self._declares_foreign_key = self._declares_deferred = self._declares_temporary = False
 
     async def run(self, script: str) -> None:
         """Split an SQL script into statements and run them, in one transaction where possible.
@@ -70,6 +71,7 @@ class ScriptRunner:
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
+        self._declares_temporary = any(creates_temporary_object(sql) for verb, sql in parts if verb == "CREATE")
         if any(verb in _ENDS_OR_BEGINS for verb, _ in parts):
             await self._in_order(parts)
             return
@@ -151,6 +153,8 @@ class ScriptRunner:
         state = self._session.session_state.state
         if state.HasField("foreign_keys") and not state.foreign_keys:
             return True, True
+        if self._declares_temporary or self._session.may_have_temporary_objects:
+            return False, False  # the query covers only the main schema
         if self._foreign_keys is None:
             self._foreign_keys = await self._session.query_first_row(_FOREIGN_KEYS) or (True, True, True)
         by_default, refers_to_itself, is_deferred = self._foreign_keys

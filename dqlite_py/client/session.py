@@ -38,7 +38,8 @@ from dqlite_py.client.session_state import (
     last_change_count,
 )
 from dqlite_py.client.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
-from dqlite_py.client.transaction import ClientTransaction, ReadSet, Request
+from dqlite_py.client.temporary_tables import TemporaryTables
+from dqlite_py.client.transaction import TEMPORARY_LOST_MESSAGE, ClientTransaction, ReadSet, Request
 from dqlite_py.client.transport import EXECUTE_RPC, INTERRUPT_RPC, QUERY_RPC, READ_RPC, Transport
 from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
 from dqlite_py.pb import sql_pb2
@@ -75,6 +76,7 @@ class DriverSession:
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
         self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
         self.session_state.is_read_only = settings.mode == "ro"
+        self.temporary_tables = TemporaryTables(servers, settings.database)
         self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
@@ -143,8 +145,12 @@ class DriverSession:
         """Run one statement with one set of parameters, and return its result."""
         if self._commit_failure is not None and sqltext.statement_verb(sql) not in {"COMMIT", "END"}:
             self._commit_failure = None
+        needs_leader = False
+        if self.temporary_tables.hold_id:
+            await self.await_aborting_on_interrupt(self.temporary_tables.keep_alive())
+            needs_leader = self.uses_temporary(sql)
         cached = self._query_cache.get(sql)
-        if cached is not None and self._reads_outside_transaction():
+        if cached is not None and not needs_leader and self._reads_outside_transaction():
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             try:
                 return await self._run_cached_query(cached, sql, values, level)
@@ -167,11 +173,11 @@ class DriverSession:
                 self.trace(sql)
                 return rows
         reads = statements.is_read_only(sql)
-        if reads and self._reads_outside_transaction():
+        if reads and not needs_leader and self._reads_outside_transaction():
             self.trace(sql)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, level)
-        if reads and self._deferred is not None:
+        if reads and not needs_leader and self._deferred is not None:
             self.trace(sql)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self.await_aborting_on_interrupt(self._read_snapshot(self._deferred, statement, level))
@@ -180,6 +186,18 @@ class DriverSession:
         if not reads:
             self.session_state.require_writable()
         return to_result_set(await self.await_aborting_on_interrupt(self._run(verb, [statement])), verb)
+
+    def uses_temporary(self, sql: str) -> bool:
+        """Return whether a statement may create or use a temporary object, and so needs a transaction on the leader."""
+        return self.temporary_tables.may_be_used_by(sql, self._transaction)
+
+    @property
+    def may_have_temporary_objects(self) -> bool:
+        """Whether the connection or its open transaction may have temporary objects."""
+        transaction = self._transaction
+        return bool(self.temporary_tables.hold_id) or (
+            transaction is not None and transaction.temporary_objects is not None
+        )
 
     async def _run_control(self, verb: str, sql: str) -> None:
         """Run BEGIN, COMMIT or ROLLBACK."""
@@ -260,6 +278,7 @@ class DriverSession:
             await self._upgrade(self._deferred)
         assert self._transaction is not None, "a batch needs an open transaction"
         request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
+        request.uses_temporary = self.may_have_temporary_objects and any(map(self.uses_temporary, texts))
         failure: list[exceptions.Error] = []
         try:
             await self._request(request)
@@ -350,9 +369,12 @@ class DriverSession:
         await self._validate_reads(transaction)
 
     def _begin_message(self, reads: ReadSet) -> Request.Begin:
-        state = self.session_state.state
         return Request.Begin(
-            database=self.settings.database, connection=state, reads=reads.to_messages(), packs_rows=True
+            database=self.settings.database,
+            connection=self.session_state.state,
+            reads=reads.to_messages(),
+            packs_rows=True,
+            temporary_id=self.temporary_tables.hold_id,
         )
 
     async def _upgrade(self, deferred: DeferredTransaction, first: Request | None = None) -> None:
@@ -457,7 +479,7 @@ class DriverSession:
                 raise exceptions.transaction_lost_error(ALREADY_ABORTED_REASON)
             for left in reversed(range(MAX_REPLAYS)):
                 try:
-                    version = await transaction.commit()
+                    version = await self.temporary_tables.commit(transaction)
                     break
                 except exceptions.TransactionLost:
                     if not (left and transaction.is_replayable):
@@ -529,6 +551,7 @@ class DriverSession:
     def abandon(self) -> None:
         """Mark the session as closed and drop its transaction, without waiting for a server."""
         self.closed = True
+        self.temporary_tables.close()
         if self._transaction is not None:
             self._transaction.close()
         if self._deferred is not None:
@@ -619,9 +642,9 @@ class DriverSession:
         total = sql_pb2.Result()
         try:
             for chunk in chunks:
-                result = await self._request(
-                    Request(execute=chunk, connection=self.session_state.take_state_if_pragma_changed())
-                )
+                request = Request(execute=chunk, connection=self.session_state.take_state_if_pragma_changed())
+                request.uses_temporary = self.uses_temporary(chunk.sql)
+                result = await self._request(request)
                 if len(chunks) == 1:
                     return result
                 if not total.columns:
@@ -632,7 +655,8 @@ class DriverSession:
                 total.total_changes += result.total_changes
                 total.last_insert_rowid = result.last_insert_rowid
                 total.changes = last_change_count(result)
-        except exceptions.Error:
+        except exceptions.Error as error:
+            self.temporary_tables.are_lost |= TEMPORARY_LOST_MESSAGE in str(error)
             self._forget_ended()
             raise
         return total
@@ -669,7 +693,9 @@ class DriverSession:
             self._transaction = None
 
     async def _commit_in_one_request(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
-        """Run statements as one transaction in one request."""
+        """Run statements as one transaction: in one request, unless they need temporary objects."""
+        if any(self.uses_temporary(part.sql) for part in parts):
+            return await self._run_with_temporary_objects(parts)
 
         async def write(key: str) -> Any:
             request = sql_pb2.ExecuteRequest(
@@ -691,6 +717,20 @@ class DriverSession:
         if response.HasField("previous_version"):
             self.session_state.record_own_version_advance(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
+
+    async def _run_with_temporary_objects(self, parts: Sequence[sql_pb2.Statement]) -> list[sql_pb2.Result]:
+        """Run statements in an interactive transaction of their own, which the trace callback does not see."""
+        trace, self.trace = self.trace, _no_trace
+        try:
+            results = [await self.await_aborting_on_interrupt(self._in_transaction([part])) for part in parts]
+            if not all(statements.is_read_only(part.sql) for part in parts):
+                await self.commit()
+            return results
+        finally:
+            try:
+                await self.rollback()
+            finally:
+                self.trace = trace
 
     async def _query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
         request = sql_pb2.QueryRequest(

@@ -28,6 +28,7 @@ SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open. The driver matches
 # this text and never shows it.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
+TEMPORARY_LOST_MESSAGE = "the temporary tables of this connection were lost"  # servers use the same words
 # A function that calls its argument with a new idempotency key.
 WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
 
@@ -104,6 +105,8 @@ class ClientTransaction:
         self.commit_sent = False
         self.begin = begin
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
+        self.temporary_objects: sql_pb2.TemporaryObjects | None = None  # as last reported by the leader
+        self._ignores_temporary = False  # the connection has temporary objects, and the leader is older
         self._sends_batches = True
         self._commit_status = ""  # the gRPC status of a failed commit
         self._servers = servers
@@ -130,6 +133,7 @@ class ClientTransaction:
         stream, response = await _open(servers, requests)
         begun = cls(servers, begin, stream, response.version)
         begun.is_open, begun.are_reads_current = response.open, response.reads_hold
+        begun._ignores_temporary = bool(begin.temporary_id) and not response.supports_temporary
         begun._sequence, begun._pending = requests[-1].sequence, first
         return begun
 
@@ -246,6 +250,14 @@ class ClientTransaction:
                 raise error
         request, self._pending = self._pending, None
         assert request is not None, "a response follows a request"
+        if request.uses_temporary and self._ignores_temporary:
+            self.abort()
+            raise exceptions.transaction_lost_error(
+                f"{TEMPORARY_LOST_MESSAGE}, because a server of an older version has become the leader. "
+                "Open a new connection"
+            )
+        if response.HasField("temporary_objects"):
+            self.temporary_objects = response.temporary_objects
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
         self.record(request, response)
@@ -260,8 +272,10 @@ class ClientTransaction:
                 self.is_replayable = False
                 self._history.clear()
 
-    async def commit(self) -> int:
+    async def commit(self, temporary_id: bytes = b"") -> int:
         """Commit the transaction and return the database's new version.
+
+        The leader retains the connection's temporary objects under ``temporary_id``, if it is given.
 
         If the response is lost, or an earlier call was interrupted, the outcome is looked up by the
         transaction's idempotency key. Raises TransactionLost if the transaction had no effect,
@@ -273,7 +287,7 @@ class ClientTransaction:
         self._require_idle()
         self.commit_sent = True
         try:
-            await self._send(Request(commit=Request.Commit()))
+            await self._send(Request(commit=Request.Commit(temporary_id=temporary_id)))
             response = await self._stream.receive()
         except CallOwnedByParent as failure:
             raise self._mark_lost(failure) from None
@@ -398,7 +412,9 @@ def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
     if response.HasField("error") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
         responses.append(sql_pb2.TransactResponse(error=response.error, open=response.open))
     pairs = zip(request.batch.statements, responses, strict=False)
-    exchanges = [(Request(execute=statement), single) for statement, single in pairs]
+    exchanges = [
+        (Request(execute=statement, uses_temporary=request.uses_temporary), single) for statement, single in pairs
+    ]
     if exchanges:
         exchanges[0][0].connection.CopyFrom(request.connection)
     return exchanges

@@ -99,8 +99,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return cursor
 
     def is_usable(self) -> bool:
-        """Return whether the connection is open. An open connection fails over by itself."""
-        return not self.connection.closed
+        """Return whether the connection is open and has lost no temporary table. It fails over by itself."""
+        return not (self.connection.closed or self.connection.session.temporary_tables.are_lost)
 
     def is_in_memory_db(self) -> bool:
         """Return False, because the database is stored in a cluster."""

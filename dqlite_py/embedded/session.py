@@ -122,6 +122,8 @@ class InProcessSession(DriverSession):
     def _can_read_directly(self, sql: str, level: str) -> bool:
         if self.closed or self.in_transaction or self._commit_failure or self._member.is_in_forked_child:
             return False
+        if self.temporary_tables.hold_id and self.uses_temporary(sql):
+            return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":
                 return False

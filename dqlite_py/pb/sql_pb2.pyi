@@ -645,6 +645,7 @@ class TransactRequest(_message.Message):
         PACKS_ROWS_FIELD_NUMBER: _builtins.int
         IMPLICIT_FIELD_NUMBER: _builtins.int
         PIPELINED_FIELD_NUMBER: _builtins.int
+        TEMPORARY_ID_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         timeout_ms: _builtins.int
         """How long the client may be idle while other writers wait; 0 selects the server's limit."""
@@ -666,6 +667,8 @@ class TransactRequest(_message.Message):
         an idempotency key, and do not set the field to look up the outcome of a commit. It has no
         effect with `reads` or `anew`, or on an older leader.
         """
+        temporary_id: _builtins.bytes
+        """The ID under which an earlier commit has retained the client's temporary objects."""
         @_builtins.property
         def connection(self) -> Global___Connection:
             """If unset, foreign keys are enforced."""
@@ -686,10 +689,11 @@ class TransactRequest(_message.Message):
             packs_rows: _builtins.bool = ...,
             implicit: _builtins.bool = ...,
             pipelined: _builtins.bool = ...,
+            temporary_id: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "pipelined", b"pipelined", "reads", b"reads", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "pipelined", b"pipelined", "reads", b"reads", "temporary_id", b"temporary_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -720,12 +724,17 @@ class TransactRequest(_message.Message):
     class Commit(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
+        TEMPORARY_ID_FIELD_NUMBER: _builtins.int
+        temporary_id: _builtins.bytes
+        """Retain the temporary objects under this ID from HoldTemporary. Without it, they are dropped."""
         def __init__(
             self,
+            *,
+            temporary_id: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["temporary_id", b"temporary_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -781,8 +790,13 @@ class TransactRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    USES_TEMPORARY_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Chosen by the client, and returned in the response to this request."""
+    uses_temporary: _builtins.bool
+    """The statements may create temporary objects, or depend on the client's. Without this, creating the
+    first one is refused. With it, they fail with SQLITE_ABORT if those of `temporary_id` are lost.
+    """
     @_builtins.property
     def begin(self) -> Global___TransactRequest.Begin: ...
     @_builtins.property
@@ -810,10 +824,11 @@ class TransactRequest(_message.Message):
         batch: Global___TransactRequest.Batch | None = ...,
         connection: Global___Connection | None = ...,
         sequence: _builtins.int = ...,
+        uses_temporary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -834,6 +849,8 @@ class TransactResponse(_message.Message):
     READS_HOLD_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    TEMPORARY_OBJECTS_FIELD_NUMBER: _builtins.int
+    SUPPORTS_TEMPORARY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: the version of the database."""
     open: _builtins.bool
@@ -844,6 +861,10 @@ class TransactResponse(_message.Message):
     """
     sequence: _builtins.int
     """The `sequence` of the request. Older servers leave it 0."""
+    supports_temporary: _builtins.bool
+    """After `begin` with `temporary_id`: set unless the leader is older. Such a leader ignores
+    `uses_temporary`, so the client must discard the result of such a request and roll back.
+    """
     @_builtins.property
     def result(self) -> Global___Result: ...
     @_builtins.property
@@ -851,6 +872,10 @@ class TransactResponse(_message.Message):
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___Result]:
         """After `batch`: one for each statement that succeeded. `error` belongs to the statement after them."""
+
+    @_builtins.property
+    def temporary_objects(self) -> Global___TemporaryObjects:
+        """All temporary objects that the transaction now sees, if they may have changed."""
 
     def __init__(
         self,
@@ -862,14 +887,79 @@ class TransactResponse(_message.Message):
         reads_hold: _builtins.bool = ...,
         sequence: _builtins.int = ...,
         results: _abc.Iterable[Global___Result] | None = ...,
+        temporary_objects: Global___TemporaryObjects | None = ...,
+        supports_temporary: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result", "temporary_objects", b"temporary_objects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_objects", b"temporary_objects", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransactResponse: _TypeAlias = TransactResponse  # noqa: Y015
+
+@_typing.final
+class TemporaryObjects(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    HAS_TRIGGERS_FIELD_NUMBER: _builtins.int
+    has_triggers: _builtins.bool
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of tables, views, indexes and triggers."""
+
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        has_triggers: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_triggers", b"has_triggers", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TemporaryObjects: _TypeAlias = TemporaryObjects  # noqa: Y015
+
+@_typing.final
+class HoldTemporaryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldTemporaryRequest: _TypeAlias = HoldTemporaryRequest  # noqa: Y015
+
+@_typing.final
+class HoldTemporaryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEMPORARY_ID_FIELD_NUMBER: _builtins.int
+    temporary_id: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        temporary_id: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["temporary_id", b"temporary_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldTemporaryResponse: _TypeAlias = HoldTemporaryResponse  # noqa: Y015
 
 @_typing.final
 class InterruptRequest(_message.Message):

@@ -29,6 +29,9 @@ SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the request's overhead
 MAX_FEEDS = 4096
 MAX_SNAPSHOTS = 1024  # of read transactions
 MAX_SNAPSHOT_PAGES_BYTES = 64 << 20  # old pages that checkpoints have saved for them
+MAX_TEMPORARY_HOLDS = 1024  # connections of this member that have temporary tables
+MAX_TEMPORARY_MEMORY_BYTES = 32 << 20  # on the leader, for such connections between their transactions
+MAX_TEMPORARY_DISK_BYTES = 2 << 30
 _UNASSIGNED: Final = (None, UNIDENTIFIED_TENANT)
 STREAMS_BUDGET_S: Final = 0.0005  # per event loop iteration, for sending rows and changes
 
@@ -122,6 +125,13 @@ class ResultMemory:
             if not self.try_reserve(size_bytes):
                 raise TooManyRequests
 
+    def try_resize(self, size_bytes: int) -> bool:
+        """Change the reserved amount to ``size_bytes``. Return False if the quota allows no growth."""
+        if size_bytes > self._held_bytes:
+            return self.try_reserve(size_bytes - self._held_bytes)
+        self.release(self._held_bytes - size_bytes)
+        return True
+
     def release(self, size_bytes: int) -> None:
         """Release ``size_bytes`` of the reserved memory."""
         with self._lock:
@@ -155,6 +165,9 @@ class SqlAdmission:
         self.feed_quota = FairQuota(MAX_FEEDS)
         self.snapshot_quota = FairQuota(MAX_SNAPSHOTS)
         self.snapshot_page_quota = FairQuota(MAX_SNAPSHOT_PAGES_BYTES)
+        self.temporary_hold_quota = FairQuota(MAX_TEMPORARY_HOLDS)
+        self.temporary_memory_quota = FairQuota(MAX_TEMPORARY_MEMORY_BYTES)
+        self.temporary_disk_quota = FairQuota(MAX_TEMPORARY_DISK_BYTES)
         self.write_result_quota = FairQuota(MAX_WRITE_RESULTS_BYTES)
         self.buffered_row_quota = FairQuota(MAX_BUFFERED_ROWS_BYTES)
         self.unspooled_row_quota = FairQuota(MAX_UNSPOOLED_ROWS_BYTES)
@@ -188,6 +201,18 @@ class SqlAdmission:
     def snapshot_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the saved pages of one snapshot to the memory quota."""
         return ResultMemory(self.snapshot_page_quota, self._lock, tenant)
+
+    def admit_temporary_hold(self, caller: Caller | None, database: str) -> AdmissionTicket:
+        """Count a connection with temporary tables against this member's limit. Raises TooManyRequests."""
+        return AdmissionTicket(self.temporary_hold_quota, tenant_of(caller, database), 1)
+
+    def temporary_table_counters(self, tenant: Tenant) -> tuple[ResultMemory, ResultMemory]:
+        """Return the counters for the memory and the disk space of one connection's temporary tables.
+
+        The caller must close them. Thread-safe.
+        """
+        memory, disk = self.temporary_memory_quota, self.temporary_disk_quota
+        return ResultMemory(memory, self._lock, tenant), ResultMemory(disk, self._lock, tenant)
 
     def write_result_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the result of one write to the memory quota.

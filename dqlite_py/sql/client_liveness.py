@@ -53,6 +53,10 @@ class ClientLiveness:
         """
         (self._connected.add if is_connected else self._connected.discard)(transaction_id)
 
+    def is_connected(self, transaction_id: bytes) -> bool:
+        """Return whether the client of a transaction is connected to this member."""
+        return transaction_id in self._connected
+
     async def _serve_liveness(self, payload: bytes) -> bytes:
         packed: bytes = msgpack.packb([one in self._connected for one in msgpack.unpackb(payload)])
         return packed

@@ -11,6 +11,7 @@ from dqlite_py.sql import idempotency
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.authorizer import schema_hash
 from dqlite_py.sqlite.user.statements import StatementRunner
+from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import SPACES_AND_COMMENTS, statement_pattern
 
 # An upper bound for what one transaction adds to the idempotency records.
@@ -20,7 +21,7 @@ _ADDS_NOTHING: Final = statement_pattern(
     r"(?:drop|vacuum|savepoint|release|rollback"
     rf"|pragma{SPACES_AND_COMMENTS}(?:main\.)?incremental_vacuum)\b"
 )
-_HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
+_HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM {}
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""
 
 
@@ -91,7 +92,7 @@ class SqlWriteIntent:
     def _read_schema(self, session: SqlConnection) -> None:
         token = schema_hash(session)
         if token != self._schema:
-            ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER)
+            ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER.format(schema_source(session)))
             ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)
             self._has_delete_trigger, self._logs_changes = bool(has_trigger), bool(kept_bytes)
             self._schema = token

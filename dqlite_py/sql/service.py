@@ -45,6 +45,7 @@ from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, Sql
 from dqlite_py.sql.read_transactions import ReadTransaction
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
+from dqlite_py.sql.temporary_tables import TemporaryTables
 from dqlite_py.sql.transaction_proxy import TransactionProxy
 from dqlite_py.sql.transactions import LeaderTransactions
 from dqlite_py.sql.vacuum import SubmitCommand, is_vacuum, vacuum_in_steps
@@ -103,7 +104,10 @@ class SqlService:
         self._freshness = ReadFreshness(replica, now_s)
         self.feeds = ChangeFeeds(replica, auth_cache, self.admission)
         self._inline = InlineQueryRunner(replica, now_s, lambda: auth_cache.is_auth_disabled)
-        self._transactions = LeaderTransactions(replica, auth_cache, self._liveness, self._limits, self._shares)
+        self.temporary_tables = TemporaryTables(replica, self._liveness, self.admission)
+        self._transactions = LeaderTransactions(
+            replica, auth_cache, self._liveness, self._limits, self._shares, self.temporary_tables
+        )
         self.restores = RestoreService(
             replica,
             auth_cache,

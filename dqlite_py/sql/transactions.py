@@ -44,6 +44,7 @@ from dqlite_py.sql.machine import (
     enforce_quota,
     whole_request_error,
 )
+from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporaries
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import (
@@ -77,6 +78,7 @@ class _OpenTransaction:
     packs_rows: bool
     version: int  # the database's version when the transaction began
     is_tentative: bool  # it ends if its first statement does not compile
+    temporaries: TransactionTemporaries
     user: str = ""  # the owner of the idempotency record
     has_written: bool = False
     tables: TableSet = NO_TABLES  # the tables that may have changed
@@ -159,7 +161,9 @@ class LeaderTransactions:
         liveness: ClientLiveness,
         limits: SqlTimeLimits,
         shares: WriterFairness,
+        temporary_tables: TemporaryTables,
     ) -> None:
+        self._temporary_tables = temporary_tables
         self._shares = shares
         self._liveness = liveness
         self._replica = replica
@@ -262,7 +266,10 @@ class LeaderTransactions:
     ) -> pb.TransactResponse:
         writer = await self._acquire_writer(begin, tenant)
         newest, known = writer.database.last_write_index, None
+        temporaries = TransactionTemporaries(self._temporary_tables, writer, tenant, begin.temporary_id)
         try:
+            if begin.temporary_id:
+                await temporaries.resume()
             if begin.idempotency_key:
                 known = await _find_record(writer, begin.idempotency_key, user)
             grant.raise_if_revoked()
@@ -286,11 +293,14 @@ class LeaderTransactions:
             begin.packs_rows,
             2 * newest,
             begin.implicit,
+            temporaries,
             user=user,
         )
         assert isinstance(writer.machine, SqlMachine)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
-        return pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
+        return pb.TransactResponse(
+            version=2 * newest, open=True, reads_hold=holds, supports_temporary=bool(begin.temporary_id)
+        )
 
     async def _serve_step(self, payload: bytes) -> bytes:
         """Handle a forwarded statement, commit or rollback of an open transaction.
@@ -314,10 +324,12 @@ class LeaderTransactions:
             )
             transaction.grant.raise_if_revoked()
             self._forget(transaction_id)
-            response = await self._commit(transaction)
+            response = await self._commit(transaction, request.commit.temporary_id)
         else:
             transaction.grant.raise_if_revoked()
             response = await self._run(transaction, request)
+            if (objects := transaction.temporaries.changed_objects) is not None:
+                response.temporary_objects.CopyFrom(objects)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
                 try:
                     await transaction.writer.wait_until_confirmed()
@@ -334,10 +346,15 @@ class LeaderTransactions:
 
         def job(session: SqlConnection) -> pb.Result | None:
             cpu_deadline.start()
-            if not request.HasField("batch"):
-                return _run_one(session, transaction, request)
-            _run_batch(session, transaction, request, batch)
-            return None
+            try:
+                if request.uses_temporary:
+                    transaction.temporaries.require_database()
+                if not request.HasField("batch"):
+                    return _run_one(session, transaction, request)
+                _run_batch(session, transaction, request, batch)
+                return None
+            finally:
+                transaction.temporaries.end_request(session)
 
         try:
             return pb.TransactResponse(
@@ -360,7 +377,7 @@ class LeaderTransactions:
             if (transaction.database, transaction.idempotency_key) == (name, key):
                 transaction.cpu_deadline.stopped = True
 
-    async def _commit(self, transaction: _OpenTransaction) -> pb.TransactResponse:
+    async def _commit(self, transaction: _OpenTransaction, temporary_id: bytes) -> pb.TransactResponse:
         database = transaction.writer.database
 
         def last(session: SqlConnection) -> SqlOutcome:
@@ -377,13 +394,16 @@ class LeaderTransactions:
                 idempotency.store_record(
                     session, transaction.idempotency_key, database.last_write_index, b"", b"", transaction.user
                 )
+            transaction.temporaries.prepare_commit(temporary_id)
             return SqlOutcome(
                 pb.ExecuteResponse(), transaction.has_written or bool(transaction.idempotency_key), transaction.tables
             )
 
         try:
+            transaction.temporaries.retain(temporary_id)
             outcome = await transaction.writer.commit(partial(call_with_bugs_as_sql_errors, last))
         except StatementError as error:
+            transaction.writer.roll_back()
             return pb.TransactResponse(error=values.encode_error(error))
         except (TransactionEnded, NotLeader):
             return rolled_back_response()

@@ -22,6 +22,7 @@ from dqlite_py.sqlite import transaction_memory
 from dqlite_py.sqlite.connections import translate_error
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
+from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.vfs.wal import BUDGET_CHECK_INTERVAL_FRAMES, NO_LIMIT, VirtualWal, WalIndex
 
 T = TypeVar("T")
@@ -69,18 +70,18 @@ class BatchRunner:
 
     def __init__(
         self,
-        connection: apsw.Connection,
+        writers: WriterConnections,
         wal: VirtualWal,
         index: WalIndex,
         path: str,
         max_memory_frames: int = NO_LIMIT,
     ) -> None:
-        """Create a runner for the writer ``connection``.
+        """Create a runner for the current connection of ``writers``.
 
         A transaction keeps its first ``max_memory_frames`` WAL frames in memory, and the rest on
         disk.
         """
-        self._connection = connection
+        self._writers = writers
         self._wal = wal
         self._index = index
         self._path = path
@@ -178,7 +179,7 @@ class BatchRunner:
     def begin(self, frames: int, max_frames: int) -> None:
         """Begin an interactive transaction, which spans several calls."""
         self._set_limits(frames, max_frames)
-        STATEMENT_SUPERVISOR.retry_on_oom(partial(self._connection.execute, "BEGIN"))
+        STATEMENT_SUPERVISOR.retry_on_oom(partial(self._writers.current.execute, "BEGIN"))
 
     def run_in_transaction(self, job: Callable[[apsw.Connection], T]) -> T:
         """Run ``job`` in the open interactive transaction, and return its result.
@@ -186,7 +187,7 @@ class BatchRunner:
         Raises the job's own error, RequestTooLarge, TransactionEnded or a translated SQLite error.
         """
         try:
-            return job(self._connection)
+            return job(self._writers.current)
         except (apsw.Error, DqliteError) as error:
             if self._wal.is_over_limit:
                 self.rollback()
@@ -206,7 +207,7 @@ class BatchRunner:
         """
         done = False
         try:
-            STATEMENT_SUPERVISOR.run_with_raised_heap_limit(partial(self._connection.execute, "COMMIT"))
+            STATEMENT_SUPERVISOR.run_with_raised_heap_limit(partial(self._writers.current.execute, "COMMIT"))
             done = True
         except apsw.Error as error:
             if self._wal.is_over_limit:
@@ -218,6 +219,7 @@ class BatchRunner:
             if done:
                 self._wal.frame_limit = NO_LIMIT
                 transaction_memory.release_wal_frame_memory(self._wal)
+                self._writers.end_transaction(is_committed=True)
             else:
                 self.rollback()
 
@@ -225,7 +227,8 @@ class BatchRunner:
         """Roll back the interactive transaction."""
         transaction_memory.release_wal_frame_memory(self._wal)
         self._wal.frame_limit = NO_LIMIT
-        roll_back_transaction(self._connection)
+        roll_back_transaction(self._writers.current)
+        self._writers.end_transaction(is_committed=False)
 
     # --- running a batch --------------------------------------------------------------------------
     def _attempt_with_savepoints(
@@ -241,7 +244,7 @@ class BatchRunner:
         ``mark`` saves the caller's in-memory state, and ``restore`` reverts it when a job fails.
         ``before`` is the state that was saved at the start.
         """
-        execute = self._connection.execute
+        execute = self._writers.current.execute
         results: list[Any] = []
         has_effect = False
         execute("BEGIN")
@@ -277,7 +280,7 @@ class BatchRunner:
 
         Raises _SavepointsNeeded if a job fails in a way that would require rolling it back alone.
         """
-        connection, total_changes = self._connection, self._connection.total_changes
+        connection, total_changes = self._writers.current, self._writers.current.total_changes
         results: list[Any] = []
         has_effect = False
         connection.execute("BEGIN")
@@ -311,7 +314,7 @@ class BatchRunner:
 
     def _run_job(self, number: int, job: WriteJob) -> Any:
         """Return the job's result, or the DqliteError with which it failed."""
-        connection = self._connection
+        connection = self._writers.current
         result: Any
         try:
             result = job(connection)
@@ -358,7 +361,7 @@ class BatchRunner:
 
     def _undo(self, frames: int) -> None:
         """Roll back the transaction, and truncate the WAL to its earlier ``frames`` frames."""
-        roll_back_transaction(self._connection)
+        roll_back_transaction(self._writers.current)
         if self._index.max_frame != frames:
             raise InvariantBroken(detail="a rolled-back transaction left frames in the WAL")
         self._wal.truncate_frames(frames)

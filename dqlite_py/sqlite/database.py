@@ -29,6 +29,7 @@ from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
 from dqlite_py.sqlite.replacement import LOCK_BYTE_OFFSET, ReplacementSource, write_replacement_pages
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
+from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
 from dqlite_py.vfs.file_header import (
     DATABASE_HEADER_BYTES,
@@ -230,7 +231,11 @@ class Database:
     def close_idle_connections(self) -> None:
         """Close all connections until they are needed again. Does nothing if one is in use."""
         opened = self._connections
-        if opened is not None and self._transaction_start is None and not opened.readers.in_use:
+        if (
+            opened is not None
+            and self._transaction_start is None
+            and not (opened.readers.in_use or opened.writers.private)
+        ):
             try:
                 opened.close()
             except ReadersBusy:
@@ -278,16 +283,20 @@ class Database:
         configure = partial(open_configured, foreign_keys=self._enforces_foreign_keys)
         with ExitStack() as cleanup:
 
-            def connect(cache_kib: int, *, query_only: bool) -> apsw.Connection:
-                connection = configure(self._vfs, path, cache_kib=cache_kib, query_only=query_only)
+            def reader() -> apsw.Connection:
+                connection = configure(self._vfs, path, cache_kib=self._reader_cache_kib, query_only=True)
                 cleanup.callback(connection.close)
                 return connection
 
-            reader = partial(connect, self._reader_cache_kib, query_only=True)
-            writer = connect(self._writer_cache_kib, query_only=False)
-            runner = BatchRunner(writer, self._wal, self._index, path, self._max_memory_frames)
+            writers = WriterConnections(
+                partial(configure, self._vfs, path, cache_kib=self._writer_cache_kib, query_only=False)
+            )
+            cleanup.callback(writers.close)
+            runner = BatchRunner(writers, self._wal, self._index, path, self._max_memory_frames)
             readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
-            connections = OpenConnections(writer, runner, readers, ReaderPool([reader()], clock, path), self._snapshots)
+            connections = OpenConnections(
+                writers, runner, readers, ReaderPool([reader()], clock, path), self._snapshots
+            )
             cleanup.pop_all()
             return connections
 
@@ -604,6 +613,11 @@ class Database:
         return self._require_connections().runner.run_in_transaction(job)
 
     @property
+    def writer_connections(self) -> WriterConnections:
+        """The shared and the private writer connections. Use this only inside a transaction."""
+        return self._require_connections().writers
+
+    @property
     def has_open_transaction(self) -> bool:
         """Whether an interactive transaction has begun and not yet ended. Thread-safe."""
         return self._transaction_start is not None
@@ -611,7 +625,7 @@ class Database:
     @property
     def can_continue_transaction(self) -> bool:
         """Whether an interactive transaction is open and SQLite has not rolled it back."""
-        return self._transaction_start is not None and self._require_connections().writer.in_transaction
+        return self._transaction_start is not None and self._require_connections().writers.current.in_transaction
 
     def commit(self) -> BatchOutcome:
         """Commit the interactive transaction in SQLite, and return its pages for replication.

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import apsw
-
 from dqlite_py.errors import ReadersBusy
 from dqlite_py.sqlite.batch import BatchRunner
 from dqlite_py.sqlite.read_snapshots import ReadSnapshots
 from dqlite_py.sqlite.readers import ReaderPool
+from dqlite_py.sqlite.writers import WriterConnections
 
 
 class OpenConnections(NamedTuple):
     """The open writer and reader connections of one database."""
 
-    writer: apsw.Connection
+    writers: WriterConnections
     runner: BatchRunner
     readers: ReaderPool
     loop_reader: ReaderPool  # used only by the event loop
@@ -32,4 +31,4 @@ class OpenConnections(NamedTuple):
         if not (self.readers.close() and self.loop_reader.close()):
             raise ReadersBusy
         self.snapshots.close_connections()
-        self.writer.close()
+        self.writers.close()

@@ -1,4 +1,4 @@
-"""SQLite's temporary files (sorts, temporary b-trees, statement journals) in the data directory.
+"""SQLite's temporary files (sorts, temporary tables, statement journals) in the data directory.
 
 A failure of one of these files is the failure of one statement: no durable data is in them.
 """
@@ -96,6 +96,10 @@ class TemporaryFiles:
             require_space(size_bytes - before_bytes + _SPACE_CHECK_INTERVAL_BYTES)
         self._sizes[serial] = size_bytes
 
+    def record_truncation(self, serial: int, size_bytes: int) -> None:
+        """Stop counting the part of a file that was cut off."""
+        self._sizes[serial] = min(size_bytes, self._sizes[serial])
+
     def release_file(self, serial: int) -> None:
         """Stop counting the size of a file that was closed."""
         del self._sizes[serial]
@@ -136,6 +140,7 @@ class _AccountedFile:
             self._file.truncate(length)
         except OSError as error:
             raise _failure(error) from error
+        self._owner.record_truncation(self._serial, length)
 
     def fdatasync(self) -> None:
         """Do nothing: the file does not outlive the process."""

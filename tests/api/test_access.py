@@ -38,7 +38,7 @@ EXPECTED = {
         "etcdserverpb.Lease/LeaseKeepAlive",
         *(f"grpc.health.v1.Health/{name}" for name in ("Check", "Watch")),
         *(f"dqlite.v1.Join/{name}" for name in ("Challenge", "Redeem")),
-        *(f"dqlite.v1.SQL/{name}" for name in ("Query", "Snapshot", "Transact", "Backup", "Changes")),
+        *(f"dqlite.v1.SQL/{name}" for name in ("Query", "Snapshot", "Transact", "HoldTemporary", "Backup", "Changes")),
         "dqlite.v1.SQL/Restore",
         *(f"v3lockpb.Lock/{name}" for name in ("Lock", "Unlock")),
         *(f"v3electionpb.Election/{name}" for name in ("Campaign", "Proclaim", "Leader")),

@@ -21,15 +21,37 @@ REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transact
 class ComparedClient:
     """A connection to the cluster, a matching one to the model, and a generator of their steps."""
 
-    def __init__(self, stack, url, path, random):
-        level = random.choice(("DEFERRED", None))
-        self.real = dqlite_py.connect(url, isolation_level=level, timeout=TIMEOUT_S)
-        stack.callback(self.real.close)
-        self.model = stack.enter_context(closing(sqlite3.connect(path, isolation_level=level, cached_statements=0)))
-        self.model.execute("PRAGMA synchronous = OFF")
-        self.generator = StepGenerator(random, self.model)
-        self.versions = self.data_versions()
+    def __init__(self, stack, url, path, random, *, temporary):
+        self._stack, self._url, self._path = stack, url, path
+        self._level = random.choice(("DEFERRED", None))
+        self._connect()
+        self.generator = StepGenerator(random, self.model, temporary=temporary)
         self.others_were_active = False
+
+    def _connect(self):
+        self.real = dqlite_py.connect(self._url, isolation_level=self._level, timeout=TIMEOUT_S)
+        self.model = sqlite3.connect(self._path, isolation_level=self._level, cached_statements=0)
+        for end in (self.real, self.model):
+            self._stack.callback(end.close)
+        self.model.execute("PRAGMA synchronous = OFF")
+        self.versions = self.data_versions()
+        self.committed_temporary_names = []
+
+    def reconnect(self):
+        """Replace both connections, which drops their temporary objects."""
+        for end in (self.real, self.model):
+            end.close()
+        self._connect()
+        self.generator.use_model(self.model)
+
+    def temporary_names(self):
+        rows = self.model.execute("SELECT name FROM sqlite_temp_schema WHERE name NOT GLOB 'sqlite_*'")
+        return [name for (name,) in rows]
+
+    def assert_temporary_objects_are_lost(self):
+        for name in self.committed_temporary_names * 2:
+            found = run_step(self.real, Step(f"SELECT * FROM {name}"))
+            assert found[0] == "OperationalError" and "were lost" in found[1], found
 
     def data_versions(self):
         return [end.execute("PRAGMA data_version").fetchone()[0] for end in (self.real, self.model)]
@@ -38,7 +60,8 @@ class ComparedClient:
 class Comparison:
     """Two clients on different members that alternate, between transactions, on one database."""
 
-    def __init__(self, cluster, directory, seed, *, kills):
+    def __init__(self, cluster, directory, seed, *, kills, temporary=False):
+        self._temporary = temporary
         self._cluster, self._seed, self._kills = cluster, seed, kills
         self._path = directory / f"model{seed}.sqlite"
         self._random = Random(seed)
@@ -53,7 +76,10 @@ class Comparison:
             admin = self._connect("")
             self._switch_the_feed_on(admin)
             feed = self._stack.enter_context(closing(admin.changes()))
-            self._clients = [ComparedClient(self._stack, self._url(""), self._path, self._random) for _ in range(2)]
+            self._clients = [
+                ComparedClient(self._stack, self._url(""), self._path, self._random, temporary=self._temporary)
+                for _ in range(2)
+            ]
             try:
                 while len(self._history) < length:
                     self._run_client_steps(self._random.choice(self._clients))
@@ -89,7 +115,7 @@ class Comparison:
                     self._change_leader()
             if self._random.random() < 0.1:
                 self._check_data_version(client)
-        if client.model.in_transaction and self._random.random() < 0.1:
+        if client.model.in_transaction and self._random.random() < 0.1 and not client.temporary_names():
             self._check_dump(client.real, contents(client.model, WORDS))
             self._transaction_bytes += REPLAYED_BYTES
         self._compare(client, Step(COMMIT))
@@ -101,15 +127,21 @@ class Comparison:
             other.others_were_active |= other is not client
         found, expected = run_step(client.real, step), run_step(client.model, step)
         large_bytes = sum(map(int, re.findall(r"(?:str|bytes)\\?', (\d+)", repr(expected))))
-        is_over_limit = client.model.in_transaction and large_bytes > RESULT_BYTES
+        is_over_limit = (client.model.in_transaction or client.committed_temporary_names) and large_bytes > RESULT_BYTES
         if found != expected and not (is_over_limit and found[0] == "DataError"):
             raise AssertionError(f"cluster: {found!r:.1000}\nsqlite3: {expected!r:.1000}")
         step_bytes = len(repr(step.parameters)) + len(repr(found)) + 2 * large_bytes + 3000
         is_open = client.model.in_transaction
         self._transaction_bytes = self._transaction_bytes + step_bytes if is_open else 0
+        if self._temporary and not is_open:
+            client.committed_temporary_names = client.temporary_names()
 
     def _change_leader(self):
         if self._transaction_bytes > REPLAYED_BYTES:
+            return
+        # Only the temporary objects of an open transaction survive, by its replay.
+        losers = [client for client in self._clients if client.committed_temporary_names]
+        if any(client.model.in_transaction for client in losers):
             return
         cluster = self._cluster
         leader = cluster.wait_leader()
@@ -122,6 +154,9 @@ class Comparison:
         else:
             self._history.append("the leadership moves")
             cluster.move_leader_to(self._random.choice(others))
+        for client in losers:
+            client.assert_temporary_objects_are_lost()
+            client.reconnect()
         for client in self._clients:
             client.others_were_active = True  # a new leader may write, and a commit may be retried
 
@@ -133,6 +168,8 @@ class Comparison:
         client.others_were_active = False
 
     def _check_copies(self, admin, feed):
+        if self._temporary:
+            self._clients[0].reconnect()
         model = self._clients[0].model
         for end in (admin, model):
             end.execute(LAST_CHANGE)

@@ -91,9 +91,10 @@ def program(seed, length, *, isolation_level="DEFERRED", large_bytes=400_000):
 class StepGenerator:
     """Chooses steps that suit the current state of ``model``, on which the caller runs them."""
 
-    def __init__(self, random, model, large_bytes=400_000):
+    def __init__(self, random, model, large_bytes=400_000, *, temporary=False):
         self._random = random
         self._model = model
+        self._temporary = temporary
         self._large_bytes = large_bytes
 
     def steps(self):
@@ -110,8 +111,14 @@ class StepGenerator:
             self._migration: 1,
             self._undone_migration: 1,
         }
+        if self._temporary:
+            kinds |= {self._temporary_schema_change: 4, self._copy: 3, self._temporary_migration: 1}
         (kind,) = self._random.choices(list(kinds), list(kinds.values()))
         yield from kind()
+
+    def use_model(self, model):
+        """Continue with another connection to the model."""
+        self._model = model
 
     def _pick(self, options):
         return self._random.choice(options)
@@ -166,6 +173,40 @@ class StepGenerator:
                 )
             )
         )
+
+    def _temporary_schema_change(self):
+        """Create or drop a temporary object. Its name comes from the main schema's pool, so it often shadows one."""
+        table, other, number = self._table(), self._pick(TABLES), self._random.randrange(2)
+        yield Step(
+            self._pick(
+                (
+                    f"CREATE TEMP TABLE {other}{self._pick(SHAPES)}",
+                    f'CREATE TABLE IF NOT EXISTS "temp".{other}{self._pick(SHAPES)}',
+                    f"CREATE TEMPORARY TABLE {other} AS SELECT * FROM {table} NOT INDEXED",
+                    f"CREATE TEMP VIEW v{number} AS SELECT * FROM {table}",
+                    f"CREATE TEMP TRIGGER tg{number} {self._pick(TRIGGERS).format(table, other)}",
+                    f"DROP TRIGGER IF EXISTS temp.tg{number}",
+                    f"DROP VIEW IF EXISTS temp.v{number}",
+                    f"DROP TABLE temp.{table}",
+                    "SELECT type, name, sql FROM sqlite_temp_schema WHERE name NOT GLOB 'sqlite_*'",
+                )
+            )
+        )
+
+    def _copy(self):
+        source, target = (f"{self._pick(('main.', 'temp.', ''))}{self._table()}" for _ in range(2))
+        yield Step(f"INSERT {self._pick(CONFLICTS)} INTO {target}(a) SELECT a FROM {source} ORDER BY 1 LIMIT 5")
+        yield Step(f"SELECT * FROM {target}")
+
+    def _temporary_migration(self):
+        """Copy a table's rows out and back, as migrations do. The copy may not outlive the transaction."""
+        table = self._table()
+        if not self._model.in_transaction:
+            yield Step("BEGIN")
+        yield Step(f"CREATE TEMP TABLE old AS SELECT a FROM {table} NOT INDEXED")
+        yield Step(f"DELETE FROM {table}")
+        yield Step(f"INSERT OR IGNORE INTO {table}(a) SELECT a FROM old")
+        yield Step("DROP TABLE old")
 
     def _insert(self, table):
         columns = self._columns(table)[:4] or ["a"]

@@ -129,6 +129,7 @@ def database_rows(insert, inserted, position):
         Row("SQL/Transact", begin("new-3"), lambda got: got.open),
         Row("SQL/Transact", begin("gone"), missing),
         Row("SQL/Transact", begin("kept", "0:insert"), errors.RequestRefused),
+        Row("SQL/HoldTemporary", pb.HoldTemporaryRequest(database="new"), lambda got: got.temporary_id),
         Row("SQL/Query", query("new"), succeeded),
         Row("SQL/Query", query("gone"), missing),
         Row("SQL/Snapshot", query("kept", "SELECT * FROM later"), succeeded),

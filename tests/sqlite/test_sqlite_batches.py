@@ -231,7 +231,7 @@ def savepoints_of(database: Database) -> list[str]:
 
     opened = database._connections
     assert opened is not None
-    opened.runner._connection.exec_trace = trace
+    opened.writers.current.exec_trace = trace
     return found
 
 

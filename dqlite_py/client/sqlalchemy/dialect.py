@@ -135,12 +135,14 @@ class DqliteDialect(SQLiteDialect):
         cursor.execute(statement, parameters, consistency=options.get(CONSISTENCY_OPTION))
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
-        """Return whether the pool must discard the connection, which is only so if it is closed.
+        """Return whether the pool must discard the connection, because it is closed or has lost temporary tables.
 
-        An open connection fails over by itself, and a rollback clears a lost transaction.
+        Any other connection fails over by itself, and a rollback clears a lost transaction.
         """
         del cursor
-        return isinstance(e, dqlite_py.client.Error) and bool(connection and connection.closed)
+        if not (isinstance(e, dqlite_py.client.Error) and connection):
+            return False
+        return bool(connection.closed or connection.session.temporary_tables.are_lost)
 
 
 class SqliteNamedDialect(DqliteDialect):

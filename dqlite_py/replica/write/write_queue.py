@@ -30,10 +30,11 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.write_budget import WriteBudget
-from dqlite_py.seams import Clock
+from dqlite_py.seams import Clock, Worker
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.sqlite.replacement import ReplacementSource
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY, StatementError
+from dqlite_py.sqlite.writers import WriterConnections
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:
@@ -461,6 +462,16 @@ class InteractiveTransaction:
     def is_overdue(self) -> bool:
         """Whether the client's current pause has exceeded the idle limit."""
         return self._overdue_at_s <= self._scheduler.clock.now_s()
+
+    @property
+    def writer_thread(self) -> Worker:
+        """The thread that runs the writes of the transaction's database."""
+        return self._hosted.writer
+
+    @property
+    def writer_connections(self) -> WriterConnections:
+        """(on the writer thread, in a job of ``run``) The writer connections of the transaction's database."""
+        return self._hosted.db.writer_connections
 
     def _start_pause(self) -> None:
         self._overdue_at_s = self._scheduler.clock.now_s() + self._idle_limit_s

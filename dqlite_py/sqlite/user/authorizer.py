@@ -1,8 +1,8 @@
 """The authorizer for users' statements, and rewrites of statements that assume a local file.
 
 SQLite calls the authorizer while it compiles a statement. ``Authorizer`` denies anything that would
-affect only this member (files, temporary tables, connection settings) or take control of the
-transaction.
+affect only this member (files, connection settings) or take control of the transaction. It allows
+temporary objects only on a connection that belongs to one client.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
 from dqlite_py.sqlite.user.reindex import SchemaCache
 from dqlite_py.sqlite.user.schema_identity import SchemaHasher
 from dqlite_py.sqlite.user.table_access import MAX_CACHED_STATEMENTS, TableAccess
+from dqlite_py.sqlite.writers import is_private
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
 # Marks users' statements in apsw's cache; see ``Authorizer``.
@@ -63,9 +64,15 @@ _ATTACH: Final = (
     "with backup() and attach those in sqlite3"
 )
 _TEMPORARIES: Final = (
-    "temporary tables, views, triggers and indexes are not supported, because any server may run the "
-    "next statement: use WITH, or a regular table that you drop afterwards"
+    "temporary tables, views, triggers and indexes are not supported in this request, because they belong to "
+    "a connection: use WITH, a regular table that you drop afterwards, or a current driver"
 )
+_TABLE_DEFINITIONS: Final = (apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_TEMP_TABLE, apsw.SQLITE_ALTER_TABLE)
+_STORED_STATEMENTS: Final = (
+    apsw.SQLITE_CREATE_TEMP_TRIGGER, apsw.SQLITE_CREATE_TEMP_VIEW, apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_VIEW,
+)  # fmt: skip
+_NAMED_OBJECTS: Final = (*_TABLE_DEFINITIONS, *_STORED_STATEMENTS, apsw.SQLITE_CREATE_VTABLE)
+_PRAGMA_FUNCTION_PREFIX: Final = "pragma_"
 
 
 # Unlike sqltext.BLANKS, this excludes an unterminated comment.
@@ -193,6 +200,7 @@ class Authorizer:
     """
 
     def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
         self._internal_calls = 0  # authorizer calls for the server's statements
         # Call this only while ``enabled`` is false.
         self.schema_hash = SchemaHasher(connection, lambda: self._internal_calls).current_hash
@@ -253,6 +261,13 @@ class Authorizer:
             self.limits.refresh_schema(self._schema.refresh(connection))
         finally:
             self.enabled = was_enabled
+
+    def limit_statement_cache(self, max_bytes: int) -> None:
+        """Forget all cached statements if they use more than ``max_bytes``. Raises apsw.Error."""
+        compiled_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_STMT_USED)[0]
+        if compiled_bytes + sum(map(len, self._access_cache)) > max_bytes:
+            self.limits.evict_programs()
+            self._access_cache.clear()
 
     def reset_compiled_write_count(self) -> None:
         """Reset the count of write operations that SQLite reported while compiling the statement.
@@ -349,6 +364,8 @@ class Authorizer:
                 return "this pragma must run on a thread"
             if name == "foreign_keys" and (argument in _ON) == self.state.enforces_foreign_keys:
                 return ""
+            if database == "temp" and argument and name in _WRITE_PRAGMAS and not is_private(self._connection):
+                return _TEMPORARIES
             return _pragma_denial(name, argument)
         if operation == apsw.SQLITE_TRANSACTION:
             return f"{first} is not allowed in this request: {_ONE_REQUEST}"
@@ -356,13 +373,29 @@ class Authorizer:
             return "" if self.allows_savepoints else NO_SAVEPOINTS_MESSAGE
         if operation in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
             return _ATTACH
-        if operation == apsw.SQLITE_UPDATE and first == "sqlite_temp_master":
-            return ""  # ALTER TABLE checks it for views and triggers; users cannot write to it
-        if operation in _TEMPORARY or database == "temp":
-            return _TEMPORARIES
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
             return f"the virtual table module {second} is not supported on a replicated database"
+        if operation in _TEMPORARY or (first if operation == apsw.SQLITE_ALTER_TABLE else database) == "temp":
+            return self._temporary_denial(operation, first)
         return ""
+
+    def _temporary_denial(self, operation: int, name: str) -> str:
+        """Return why an operation on the temporary schema is denied, or an empty string."""
+        if operation == apsw.SQLITE_UPDATE and name == "sqlite_temp_master":
+            return ""  # ALTER TABLE checks it for views and triggers; users cannot write to it
+        if not is_private(self._connection):
+            return _TEMPORARIES
+        if operation not in _NAMED_OBJECTS:
+            return ""
+        words = [word.strip("\"'`[]") for word in sqltext.token_texts(self.sql.lower())]
+        # Such a table would shadow a function that the server's own statements use.
+        new_names = words if operation == apsw.SQLITE_ALTER_TABLE else [name.lower()]
+        if any(word.startswith(_PRAGMA_FUNCTION_PREFIX) for word in new_names):
+            return f"the name of a temporary object cannot begin with {_PRAGMA_FUNCTION_PREFIX}"
+        # SQLite trusts the temporary schema, so it does not refuse these functions as in the main one.
+        denied = _DENIED_FUNCTIONS | ({"snippet", "highlight"} if operation in _STORED_STATEMENTS else set())
+        called = (word for word, following in pairwise(words) if following == "(" and word in denied)
+        return next((f"{word}() is not available in the definition of a temporary object" for word in called), "")
 
 
 def schema_hash(connection: object) -> int:

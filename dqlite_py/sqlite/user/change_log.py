@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 import msgpack
 
-from dqlite_py.sqlite.connections import views_disabled
+from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqltext import SPACES_AND_COMMENTS, quote_identifier, statement_pattern
 
 DEFAULT_RETENTION_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
@@ -54,17 +54,14 @@ RETENTION_QUERY: Final = f"""SELECT
     AS change_log FROM main.sqlite_schema WHERE name GLOB '{_RETENTION_PREFIX}*'"""  # noqa: S608
 _OBJECTS: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*'"""
-_COLUMNS: Final = """SELECT t.name, t.wr, c.name, c.hidden, c.pk
-    FROM pragma_table_list t JOIN pragma_table_xinfo(t.name) c
-    WHERE t.schema = 'main' AND t.type = 'table' AND t.name NOT GLOB 'sqlite_*'
-    AND t.name NOT GLOB '_dqlite_*' ORDER BY t.name, c.cid"""
-_KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
-_SHADOWS: Final = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'"
+_COLUMNS: Final = "SELECT name, hidden, pk FROM pragma_table_xinfo(?, 'main') ORDER BY cid"
+_KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?, 'main') WHERE origin = 'pk'"
 _CREATES: Final = statement_pattern(rf"create{SPACES_AND_COMMENTS}table\b")
 _PRAGMA: Final = statement_pattern(
     r"pragma\s+(?:main\s*\.\s*)?"
     r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*"
 )
+_UNLOGGED: Final = ("sqlite_", "_dqlite_")  # prefixes of table names
 _MAX_DIGITS: Final = 16
 _WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": DEFAULT_RETENTION_BYTES, "yes": DEFAULT_RETENTION_BYTES}
 _ROWIDS: Final = ("rowid", "_rowid_", "oid")
@@ -181,7 +178,7 @@ class ChangeLog:
     def _on_preupdate(self, update: apsw.PreUpdate) -> None:
         """Record a row that is about to change. An exception in this hook fails the statement."""
         table = self._tables.get(update.table_name)
-        if table is None or table.name in self._reread:
+        if table is None or table.name in self._reread or update.database_name != "main":
             return
         if table.has_virtual_columns:
             self._touch(table, update)
@@ -403,22 +400,21 @@ class ChangeLog:
         self._retention_bytes = retention_bytes
         self._tables, self._objects = {}, {}
         if retention_bytes:
-            with views_disabled(self._connection):
-                self._load_tables()
+            self._load_tables()
         self._token = token
         return True
 
     def _load_tables(self) -> None:
         execute = self._connection.execute
-        shadows = {name for (name,) in execute(_SHADOWS)}
+        listed = sorted(list_main_tables(self._connection))
+        shadows = {name for name, kind, _ in listed if kind == "shadow"}
         for kind, name, table, sql in execute(_OBJECTS):
             if table not in shadows:
                 self._objects[kind, name] = table, sql
-        columns: dict[str, list[tuple[str, int, int]]] = {}
-        without_rowid = {}
-        for table, without, *column in execute(_COLUMNS):
-            columns.setdefault(table, []).append(tuple(column))
-            without_rowid[table] = bool(without)
+        without_rowid = {
+            name: without for name, kind, without in listed if kind == "table" and not name.startswith(_UNLOGGED)
+        }
+        columns = {name: execute(_COLUMNS, (name,)).fetchall() for name in without_rowid}
         self._tables = {
             name: LoggedTable(name, found, without_rowid=without_rowid[name]) for name, found in columns.items()
         }

@@ -180,11 +180,11 @@ class ConnectionLimits:
                 self._unmeasured_bytes = 0
                 used_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_STMT_USED)[0]
                 if used_bytes > _MAX_CACHED_PROGRAM_BYTES:
-                    STATEMENT_SUPERVISOR.retry_on_oom(self._evict_programs)
+                    STATEMENT_SUPERVISOR.retry_on_oom(self.evict_programs)
         if STATEMENT_SUPERVISOR.is_under_memory_pressure:
             self._connection.release_memory()
 
-    def _evict_programs(self) -> None:
+    def evict_programs(self) -> None:
         """Empty apsw's statement cache by running dummy statements; apsw has no call to clear it."""
         serial = self._connection.cache_stats()["misses"]
         for number in range(STATEMENT_CACHE_SIZE):

@@ -24,6 +24,7 @@ from dqlite_py.sqlite.user.parameters import (
     ParameterNumbering,
     intern_strings,
 )
+from dqlite_py.sqlite.writers import schema_source
 
 MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
@@ -61,7 +62,7 @@ _NUMBER_BYTES: Final = 26  # of any number as text
 _LONG_TEXT_BYTES: Final = 8 << 10
 # The objects of a schema that can have costly calls, long literals, or deep nesting.
 _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
-    CAST(sql AS BLOB) FROM main.sqlite_schema WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
+    CAST(sql AS BLOB) FROM {{}} WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
     OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'
     OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
 _FTS_MODULE: Final = re.compile(r"\busing\W{1,20}fts([345])\b", re.IGNORECASE)
@@ -367,7 +368,7 @@ def _limits_for_definition(sql: str) -> FunctionArgumentLimits:
 
 def schema_text_bytes(connection: Any) -> int:
     """Return the total size of the schema's SQL text in bytes, including comments."""
-    query = "SELECT total(octet_length(sql) + octet_length(name)) FROM main.sqlite_schema"
+    query = f"SELECT total(octet_length(sql) + octet_length(name)) FROM {schema_source(connection)}"  # noqa: S608
     return int(connection.execute(query).fetchall()[0][0])
 
 
@@ -377,6 +378,6 @@ def possibly_costly_schema_objects(connection: Any) -> Iterable[tuple[str, str, 
     These may have slow function calls, long literals or deep nesting. Invalid UTF-8 in the
     definitions is replaced.
     """
-    for row in connection.execute(_SCHEMA_OBJECTS):
+    for row in connection.execute(_SCHEMA_OBJECTS.format(schema_source(connection))):
         kind, name, table, sql = ((part or b"").decode(errors="replace") for part in row)
         yield kind.lower(), name, table, sql

@@ -49,7 +49,7 @@ def is_structure_sound(connection: Any) -> bool:
         for (table,) in connection.execute(query).fetchall():
             # The table needs a function that the server lacks.
             with suppress(apsw.SQLError, apsw.TooBigError):
-                problems = _problems(connection, f"PRAGMA quick_check({quote_identifier(table)})")
+                problems = _problems(connection, f"PRAGMA main.quick_check({quote_identifier(table)})")
                 if any(problem.startswith(STRUCTURAL_PROBLEM_PREFIX) for problem in problems):
                     return False
     except (apsw.CorruptError, apsw.NotADBError):

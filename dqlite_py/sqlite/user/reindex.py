@@ -21,6 +21,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION, views_disabled
+from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
@@ -32,16 +33,16 @@ _INDEXES: Final = """
     SELECT i.name, i.tbl_name, i.rootpage, i.sql, t.sql FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
     WHERE i.type = 'index' AND i.name NOT GLOB '_dqlite_*' AND (
-        EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE cid = -2)
-        OR EXISTS (SELECT 1 FROM pragma_index_list(i.tbl_name) l WHERE l.name = i.name AND partial)
-        OR EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) x
-            JOIN pragma_table_xinfo(i.tbl_name) c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
+        EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name, 'main') WHERE cid = -2)
+        OR EXISTS (SELECT 1 FROM pragma_index_list(i.tbl_name, 'main') l WHERE l.name = i.name AND partial)
+        OR EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name, 'main') x
+            JOIN pragma_table_xinfo(i.tbl_name, 'main') c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
-_VIRTUAL: Final = "SELECT 1 FROM sqlite_schema WHERE sql LIKE 'create virtual%' LIMIT 1"
+_VIRTUAL: Final = "SELECT 1 FROM {} WHERE sql LIKE 'create virtual%' LIMIT 1"
 # A trigger may call changes() directly or through a view.
-_CALLS_CHANGES: Final = """SELECT 1 FROM sqlite_schema
+_CALLS_CHANGES: Final = """SELECT 1 FROM {}
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
-_COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?)"
+_COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?, 'main')"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
 _PLAIN: Final = _COMPARES | frozenset(
     (
@@ -309,8 +310,9 @@ class SchemaCache:
         token = self._schema_token()
         if token != self._token:
             self._token = None  # an error below must not leave a half-built cache valid
-            self.has_virtual_tables = bool(session.execute(_VIRTUAL).fetchall())
-            self.may_call_changes = bool(session.execute(_CALLS_CHANGES).fetchall())
+            source = schema_source(session)
+            self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
+            self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
             self._unverified_root_pages = frozenset(
                 ()
                 if has_current_version_stamp(session)

@@ -11,8 +11,11 @@ from typing import Final
 
 import apsw
 
+from dqlite_py.sqlite.writers import is_private
+
 _PROBE: Final = "SELECT 'schema probe' FROM main.sqlite_schema LIMIT 0"
 _DEFINITIONS: Final = "SELECT rootpage, CAST(sql AS BLOB) FROM main.sqlite_schema"
+_TEMPORARY_DEFINITIONS: Final = "SELECT rootpage, CAST(sql AS BLOB) FROM temp.sqlite_schema"
 
 
 class SchemaHasher:
@@ -41,5 +44,7 @@ class SchemaHasher:
         self._connection.execute(_PROBE)
         if token is None or self._compilations() != before:
             token = hash(tuple(self._connection.execute(_DEFINITIONS)))
+            if is_private(self._connection):  # a change of the temporary schema recompiles every statement
+                token = hash((token, *self._connection.execute(_TEMPORARY_DEFINITIONS)))
         self._token = token
         return token

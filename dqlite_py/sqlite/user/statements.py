@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 
 from dqlite_py.errors import RequestRefused
-from dqlite_py.sqlite.connections import views_disabled
 from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,
     StatementDeadline,
@@ -39,10 +38,11 @@ from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.fts_snippets import remove_match_count_checks
 from dqlite_py.sqlite.user.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.sqlite.user.integrity import is_structure_sound
+from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.sqlite.user.parameters import PositionalStatement
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableAccess, TableSet
-from dqlite_py.sqltext import statement_pattern
+from dqlite_py.sqltext import fold_case, statement_pattern
 from dqlite_py.vfs.checksums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -51,6 +51,7 @@ Row: TypeAlias = tuple[Value, ...]
 # Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
 RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
 
+SQLITE_ABORT: Final = apsw.SQLITE_ABORT
 SQLITE_BUSY: Final = apsw.SQLITE_BUSY
 SQLITE_BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
 SQLITE_ERROR: Final = apsw.SQLITE_ERROR
@@ -78,8 +79,6 @@ _SCHEMA_TOO_DEEP: Final = (
     "the views, triggers or generated columns of the schema are nested too deeply: drop or simplify some of them"
 )
 _DEFERS: Final = "defer_foreign_keys"
-_SHADOW: Final = """SELECT 1 FROM pragma_table_list
-    WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
 _PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
 _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
 _MAX_MESSAGE_CHARACTERS: Final = 64 << 10
@@ -469,8 +468,8 @@ class StatementRunner:
         self._authorizer.refresh_schema(self._connection)
         if not self._authorizer.has_virtual_tables or "_" not in table:
             return False
-        with views_disabled(self._connection):
-            return bool(self._connection.execute(_SHADOW, (table,)).fetchall())
+        shadows = (name for name, kind, _ in list_main_tables(self._connection) if kind == "shadow")
+        return fold_case(table) in map(fold_case, shadows)
 
     def end(self) -> int:
         """Finish the request by running the work that SQLite would defer to COMMIT.

@@ -1,0 +1,158 @@
+"""The client's side of temporary tables, views, indexes and triggers.
+
+The objects live on the leader, where only an interactive transaction can use them. The client knows
+their names, and sends each statement that may depend on them there. It never forgets a name by
+itself, so after a loss such a statement keeps failing instead of finding a table of the main schema.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from contextlib import suppress
+from itertools import islice, pairwise
+from typing import Any, Final, NamedTuple
+
+from dqlite_py import sqltext
+from dqlite_py.client import exceptions, forks
+from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.rows import DML_VERBS
+from dqlite_py.client.transaction import ClientTransaction
+from dqlite_py.client.transport import HOLD_TEMPORARY_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.pb import sql_pb2
+
+KEEPALIVE_INTERVAL_S: Final = 5.0
+_WORD: Final = re.compile(r"\w+")
+_SCHEMA_WORDS: Final = frozenset(("temp", "temporary", "sqlite_temp_master", "sqlite_temp_schema", "table_list"))
+_MAX_TOKENS_BEFORE_NAME: Final = 8  # CREATE VIRTUAL TABLE IF NOT EXISTS temp.
+_UNKNOWN_HOLD_ID: Final = b"\0"
+_OLDER_SERVER: Final = (
+    "the server runs an older version, which does not support temporary tables. Nothing was committed: upgrade it"
+)
+
+
+def _words(text: str) -> frozenset[str]:
+    """Return the words of a statement or a name. Quoting a name does not change its words."""
+    return frozenset(_WORD.findall(sqltext.fold_case(text)))
+
+
+def creates_temporary_object(sql: str) -> bool:
+    """Return whether ``sql`` is CREATE TEMP, or creates an object in the schema ``temp``."""
+    if sqltext.statement_verb(sql) != "CREATE":
+        return False
+    tokens = [token.strip("\"'`[]").lower() for token in islice(sqltext.token_texts(sql), _MAX_TOKENS_BEFORE_NAME)]
+    return tokens[1:2] in (["temp"], ["temporary"]) or ("temp", ".") in pairwise(tokens)
+
+
+class _Objects(NamedTuple):
+    names: frozenset[frozenset[str]] = frozenset()  # the words of each name
+    has_triggers: bool = False
+
+    @classmethod
+    def from_message(cls, message: sql_pb2.TemporaryObjects) -> _Objects:
+        return cls(frozenset(map(_words, message.names)), message.has_triggers)
+
+    def union(self, other: _Objects) -> _Objects:
+        return _Objects(self.names | other.names, self.has_triggers or other.has_triggers)
+
+    def may_affect(self, sql: str) -> bool:
+        """Return whether the statement may behave differently without these objects; True if in doubt."""
+        if not self.names:
+            return False
+        verb, words = sqltext.statement_verb(sql), _words(sql)
+        # ALTER TABLE rewrites views and triggers, and a pragma function takes a name as a parameter.
+        return (
+            verb == "ALTER"
+            or (self.has_triggers and (verb in DML_VERBS or verb == "DROP"))
+            or not words.isdisjoint(_SCHEMA_WORDS)
+            or any(word.startswith("pragma_") for word in words)
+            or any(name <= words for name in self.names)
+        )
+
+
+class TemporaryTables:
+    """The temporary objects of one connection.
+
+    - ``hold_id``: identifies the committed objects on the leader; empty if there are none.
+    - ``are_lost``: a statement has failed because the leader no longer has them.
+    """
+
+    def __init__(self, servers: FailoverClient, database: str) -> None:
+        self.hold_id = b""
+        self.are_lost = False
+        self._servers, self._database = servers, database
+        self._committed = self._before_commit = _Objects()
+        self._stream: CallStream | None = None  # the leader retains the objects while it is open
+        self._keepalive_due_s = 0.0
+
+    def may_be_used_by(self, sql: str, transaction: ClientTransaction | None) -> bool:
+        """Return whether a statement may create or use a temporary object. ``transaction`` is the open one."""
+        if transaction is not None and transaction.temporary_objects is not None:
+            objects = _Objects.from_message(transaction.temporary_objects)
+        else:
+            objects = self._committed
+        return objects.may_affect(sql) or creates_temporary_object(sql)
+
+    async def commit(self, transaction: ClientTransaction) -> int:
+        """Commit a transaction like ``ClientTransaction.commit``, and retain the objects that it leaves."""
+        changed = transaction.temporary_objects
+        if changed is None:
+            return await transaction.commit(self.hold_id)
+        after = _Objects.from_message(changed)
+        if not transaction.commit_sent:
+            if after.names and not self._committed.names:
+                await self._open_hold()
+            # Either set may exist until the outcome is known.
+            self._before_commit, self._committed = self._committed, self._committed.union(after)
+        try:
+            version = await transaction.commit(self.hold_id if after.names else b"")
+        except exceptions.Error as error:
+            if not isinstance(error, exceptions.OutcomeUnknown):
+                self._set_committed(self._before_commit)
+            raise
+        self._set_committed(after)
+        return version
+
+    def _set_committed(self, objects: _Objects) -> None:
+        self._committed = objects
+        if not objects.names:
+            self.close()
+
+    async def _open_hold(self) -> None:
+        request = sql_pb2.HoldTemporaryRequest(database=self._database)
+
+        async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
+            stream = await transport.open_bidi_stream(HOLD_TEMPORARY_RPC, [request], metadata)
+            try:
+                if (response := await stream.receive()) is None:
+                    raise CallFailed("UNAVAILABLE", "the server closed the stream")
+            except BaseException:
+                stream.cancel()
+                raise
+            return stream, response
+
+        try:
+            self._stream, response = await self._servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+        except exceptions.NotSupportedError:
+            raise exceptions.NotSupportedError(_OLDER_SERVER) from None
+        forks.register_fork_listener(self)
+        self.hold_id, self._keepalive_due_s = response.temporary_id, time.monotonic() + KEEPALIVE_INTERVAL_S
+
+    async def keep_alive(self) -> None:
+        """Send a message on the hold now and then, because servers and proxies close silent connections."""
+        if self._stream is not None and time.monotonic() >= self._keepalive_due_s:
+            self._keepalive_due_s = time.monotonic() + KEEPALIVE_INTERVAL_S
+            with suppress(CallFailed):  # the leader reports the loss when the objects are used
+                await self._stream.send(sql_pb2.HoldTemporaryRequest())
+
+    def leave_behind(self) -> None:
+        """In a forked child, treat the objects as lost. They stay with the parent."""
+        self._stream = None
+        if self.hold_id:
+            self.hold_id = _UNKNOWN_HOLD_ID
+
+    def close(self) -> None:
+        """End the hold, which makes the leader free the objects. Does not wait for a server."""
+        stream, self._stream, self.hold_id = self._stream, None, b""
+        if stream is not None:
+            stream.cancel()
