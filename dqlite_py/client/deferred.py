@@ -59,7 +59,7 @@ class _QueryReply:
         self._has_cursor = True
         self._is_receiving = self._owns_stream = False
 
-    async def buffer_result(self, request: Request) -> None:
+    async def buffer_result(self, request: Request, max_bytes: int) -> None:
         """Receive messages into ``response``, until the result ends or is too large to buffer."""
         if self.first.unfinished:
             raise SnapshotUnsupported
@@ -74,7 +74,7 @@ class _QueryReply:
             elif message.packed_rows:
                 response.result.packed_rows.append(message.packed_rows)
                 size_bytes += len(message.packed_rows)
-                if size_bytes > MAX_BUFFERED_RESULT_BYTES:
+                if size_bytes > max_bytes:
                     return
             message = await self._next_message()
 
@@ -145,6 +145,7 @@ class DeferredTransaction:
         self.reads = ReadSet()
         self.is_lost = False
         self.is_replayable = True
+        self.max_buffered_bytes = MAX_BUFFERED_RESULT_BYTES
         self._servers, self._database = servers, database
         self._stream: CallStream | None = None  # the server retains the snapshot while it is open
         self._streaming: _QueryReply | None = None  # the last result, if it was too large to buffer
@@ -222,7 +223,7 @@ class DeferredTransaction:
         stream, first = await self._open(self._to_query(opening, level))
         try:
             reply = _QueryReply(stream, first)
-            await reply.buffer_result(opening)
+            await reply.buffer_result(opening, self.max_buffered_bytes)
             if not (self.reads.all_reads_saw_version(first.version) or await self._reads_agree(stream, reply, level)):
                 self.is_lost = True
                 raise exceptions.transaction_lost_error(
@@ -264,7 +265,7 @@ class DeferredTransaction:
     async def _exchange(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
         await stream.send(self._to_query(request, level))
         reply = _QueryReply(stream, await _receive(stream))
-        await reply.buffer_result(request)
+        await reply.buffer_result(request, self.max_buffered_bytes)
         return reply
 
     def _to_query(self, request: Request, level: Consistency) -> sql_pb2.QueryRequest:

@@ -103,6 +103,12 @@ class ResultSet:
             self._stream.cancel()
             self._stream = None
 
+    def abort_stream(self, reason: str) -> None:
+        """If rows are still streaming, discard them, and make every later fetch fail with ``reason``."""
+        if self._stream is not None:
+            self.close()
+            self._failure = reason
+
     async def _receive(self, stream: CallStream) -> None:
         try:
             response = await stream.receive()
@@ -113,6 +119,8 @@ class ResultSet:
             self.close()
             self._failure = f"the query result is incomplete: {describe_failure(failure)}. Run the query again"
             raise OperationalError(self._failure) from None
+        if self._failure:  # another task has aborted the stream meanwhile
+            raise OperationalError(self._failure)
         if response is None:
             self._stream = None
         elif response.HasField("error"):
