@@ -10,6 +10,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, cast
 
 from dqlite_py.api.dispatch import CallInstrumentation
+from dqlite_py.api.hrana.paths import HRANA_PATH_PREFIXES
 from dqlite_py.api.routes import Route
 from dqlite_py.config import Endpoint, ServingConfig
 from dqlite_py.errors import StartRefused
@@ -32,7 +33,7 @@ REQUEST_OVERHEAD_BYTES = 512 * 1024  # etcd behaviour: added to the request limi
 IDLE_CONNECTION_BYTES = 20 << 10  # measured memory use with HTTP/2
 STREAM_QUEUE_BYTES = 16 * 1024  # small, because thousands of watch streams may stall at once
 MAX_HTTP_CONNECTIONS = 256
-SQL_PATH_PREFIXES = ("/dqlite.v1.SQL/", "/db/", "/boot")
+SQL_PATH_PREFIXES = ("/dqlite.v1.SQL/", "/db/", "/boot", *HRANA_PATH_PREFIXES)
 TLS_HANDSHAKE_TIMEOUT_S = 10.0
 
 

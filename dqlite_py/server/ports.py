@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
 from dqlite_py.api import metrics_binding
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.gateway import JsonGateway
 from dqlite_py.api.health_pages import HealthPages
+from dqlite_py.api.hrana.paths import FORWARD_CALL, is_hrana_path
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
 from dqlite_py.api.metrics_binding import ServerCounters
@@ -21,7 +22,7 @@ from dqlite_py.api.web import PathHandler, WebApp
 from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
-from dqlite_py.errors import StartRefused
+from dqlite_py.errors import PeerUnreachable, StartRefused
 from dqlite_py.http.web import BodyReadError, WebHandler, WebRequest, WebResponse
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
@@ -34,11 +35,33 @@ from dqlite_py.status.contract import StatusDependencies
 from dqlite_py.status.site import StatusSite
 
 if TYPE_CHECKING:
+    from dqlite_py.api.hrana.handler import HranaHandler
     from dqlite_py.api.sql_http.handler import SqlHttpHandler
 
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 IMPORT_FAILED_MESSAGE = "cannot load {0}: restart this server if its program was upgraded"
+
+
+class _LazyImport(Generic[T]):
+    """Runs an import on a thread: it takes 0.3 s of CPU time, for which the event loop would send no heartbeat."""
+
+    def __init__(self, run_import: Callable[[], T], feature: str) -> None:
+        self._run_import, self._feature = run_import, feature
+        self._loading: asyncio.Future[T] | None = None
+
+    async def load(self) -> T:
+        """Return the result of the import. Raises BodyReadError (status 503) if it fails."""
+        self._loading = self._loading or run_in_daemon_thread(self._run_import, "import")
+        try:
+            return await asyncio.shield(self._loading)
+        except ImportError as error:
+            log.error("cannot load %s", self._feature, extra={"reason": str(error)})
+            raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
+        finally:
+            if self._loading is not None and self._loading.done():
+                self._loading = None  # after a failure, the next request imports again
 
 
 class LazySqlHttpHandler(PathHandler):
@@ -57,7 +80,7 @@ class LazySqlHttpHandler(PathHandler):
         self._scratch_directory = scratch_directory
         self._parts = routes, dispatcher, authenticator
         self._max_message_bytes = max_bytes
-        self._loading: asyncio.Future[type[SqlHttpHandler]] | None = None
+        self._class = _LazyImport(_import_sql_http, "SQL over HTTP")
         self._handler: WebHandler | None = None
 
     def serves(self, path: str) -> bool:
@@ -71,16 +94,7 @@ class LazySqlHttpHandler(PathHandler):
         upgraded while this server was running.
         """
         if self._handler is None:
-            # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.
-            self._loading = self._loading or run_in_daemon_thread(_import_sql_http, "import")
-            try:
-                handler_class = await asyncio.shield(self._loading)
-            except ImportError as error:
-                log.error("cannot load SQL over HTTP", extra={"reason": str(error)})
-                raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
-            finally:
-                if self._loading is not None and self._loading.done():
-                    self._loading = None  # after a failure, the next request imports again
+            handler_class = await self._class.load()
             self._handler = self._handler or handler_class(
                 *self._parts, max_message_bytes=self._max_message_bytes, scratch_directory=self._scratch_directory
             )
@@ -91,6 +105,43 @@ def _import_sql_http() -> type[SqlHttpHandler]:
     from dqlite_py.api.sql_http.handler import SqlHttpHandler
 
     return SqlHttpHandler
+
+
+class LazyHranaHandler(PathHandler):
+    """Imports the handler of Hrana, and with it the SQL driver, only when the first request arrives."""
+
+    def __init__(self, create: Callable[[type[HranaHandler]], HranaHandler]) -> None:
+        self._create = create
+        self._class = _LazyImport(_import_hrana, "Hrana")
+        self._handler: HranaHandler | None = None
+
+    def serves(self, path: str) -> bool:
+        """Return whether ``path`` belongs to Hrana."""
+        return is_hrana_path(path)
+
+    async def __call__(self, request: WebRequest, response: WebResponse) -> None:
+        """Serve one request. Raises BodyReadError (status 503) if the import fails."""
+        if self._handler is None:
+            handler_class = await self._class.load()
+            self._handler = self._handler or self._create(handler_class)
+        await self._handler(request, response)
+
+    async def serve_forwarded(self, payload: bytes) -> bytes:
+        """Serve a request that another member has forwarded."""
+        if self._handler is None:
+            raise PeerUnreachable  # the stream ended with an earlier process
+        return await self._handler.serve_forwarded(payload)
+
+    async def close(self) -> None:
+        """Close all streams."""
+        if self._handler is not None:
+            await self._handler.close()
+
+
+def _import_hrana() -> type[HranaHandler]:
+    from dqlite_py.api.hrana.handler import HranaHandler
+
+    return HranaHandler
 
 
 class ServerPorts:
@@ -120,6 +171,10 @@ class ServerPorts:
         authenticator = self._build_authenticator(services.auth_service)
         self._status = StatusSite(status_sources, authenticator, token)
         self.run_sampler = self._status.history.run
+        max_body_bytes = config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
+        hrana_parts = self._routes, self._dispatcher, authenticator, services.gate.run_as_caller, replica
+        self._hrana = LazyHranaHandler(lambda handler_class: handler_class(*hrana_parts, max_body_bytes))
+        replica.register_call(FORWARD_CALL, self._hrana.serve_forwarded)
         self._clients = ClientPortServer(
             self._routes,
             self._build_web_apps(pages, authenticator),
@@ -169,6 +224,7 @@ class ServerPorts:
             serving.cors_origins,
             serving.allowed_hosts,
             sql=sql if serving.json_gateway else None,
+            hrana=self._hrana if serving.json_gateway else None,
         )
         self._http = HttpServer(web, _call_failed, reuse_port=serving.reuse_port, setting="listen-client-http-urls")
         # Even with a separate HTTP port, joiners fetch /cacerts from the client port.
@@ -202,6 +258,7 @@ class ServerPorts:
         await self._clients.stop(grace_s)
         await self._metrics.stop()
         await self._http.stop()
+        await self._hrana.close()
 
 
 def _endpoints(urls: tuple[str, ...]) -> list[Endpoint]:

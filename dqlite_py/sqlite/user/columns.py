@@ -9,6 +9,9 @@ import apsw
 
 from dqlite_py.sqltext import statement_pattern
 
+# Makes a statement return its result columns without running. SQLite itself finds a syntax error in
+# it, so an older leader cannot run the statement by mistake, as it would with a new request field.
+DESCRIBE_PREFIX: Final = "EXPLAIN COLUMNS "
 _PRAGMA: Final = statement_pattern(r"pragma\b")
 
 
@@ -32,7 +35,7 @@ def describe_statement(
     cursor.exec_trace = describe
     with suppress(apsw.ExecTraceAbort):
         cursor.execute(sql, parameters or None, prepare_flags=flags, can_cache=False)
-    return descriptions[0]
+    return descriptions[0] if descriptions else ()
 
 
 def describe_cursor(cursor: apsw.Cursor, *, qualified: bool) -> Any:

@@ -85,6 +85,15 @@ class ParameterNumbering:
         return list(map(self._numbers.__getitem__, variables))
 
 
+def parameter_names(sql: str) -> list[str | None]:
+    """Return the name of each parameter of a statement, with its prefix; None if it has no name."""
+    numbering = ParameterNumbering()
+    for match in _UP_TO_VARIABLE.finditer(sql):
+        if match[2]:
+            numbering.add(match[2])
+    return list(map(numbering.names.get, range(1, min(numbering.count, MAX_VARIABLES + 1) + 1)))
+
+
 class PositionalStatement:
     """A statement with many named parameters, rewritten so that its values bind by position."""
 

@@ -29,6 +29,7 @@ from dqlite_py.sqlite.user.authorizer import (
     rewrite_for_replication,
 )
 from dqlite_py.sqlite.user.columns import (
+    DESCRIBE_PREFIX,
     describe_cursor,
     describe_statement,
     names_and_types,
@@ -174,7 +175,7 @@ class StatementRunner:
         self._execution: SupervisedStatement | None = None
         self._positional: PositionalStatement | None = None
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
-        self._has_large_constants = False
+        self._has_large_constants = self._only_describes = False
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows remain
 
@@ -201,6 +202,8 @@ class StatementRunner:
 
     def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
+        self._only_describes = sql.startswith(DESCRIBE_PREFIX)
+        sql = sql.removeprefix(DESCRIBE_PREFIX)
         if (
             self._authorizer.state.drops_without_cascade
             and self._authorizer.state.enforces_foreign_keys
@@ -285,6 +288,9 @@ class StatementRunner:
         authorizer.begin(sql, runs[0] if runs else ())
         can_cache = authorizer.limits.begin(sql, runs, authorizer.table_access, self._deadline)
         self._execution = authorizer.limits.supervised_statement
+        if self._only_describes:
+            self._describe(sql, runs[0] if runs else (), consume, result)
+            return
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()
@@ -311,6 +317,15 @@ class StatementRunner:
                 self._release_savepoint()  # SQLite counts the rows that virtual tables flush here
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
+
+    def _describe(self, sql: str, parameters: Parameters, consume: RowConsumer | None, result: ExecutionResult) -> None:
+        """Compile the statement for its result columns, without running it."""
+        if not self._may_return_rows:
+            raise self._error(apsw.SQLITE_AUTH, "cannot describe a statement without read permission on the database")
+        self._authorizer.reset_compiled_write_count()
+        result.columns = self._columns_now(sql, parameters)
+        if consume is not None:
+            consume(result.columns, ())
 
     def _admit(self, sql: str) -> None:
         """Raise StatementError if the statement must be refused before SQLite compiles it.

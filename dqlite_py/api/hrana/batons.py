@@ -1,0 +1,77 @@
+"""Batons: the tokens with which a client continues a stream, on any member."""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import Final, NamedTuple
+
+from dqlite_py.api.hrana.failures import HranaError
+from dqlite_py.client.session_state import CONNECTION_PRAGMAS, SessionState
+from dqlite_py.loop.tenants import Tenant
+from dqlite_py.pb import sql_pb2 as pb
+
+SECRET_BYTES: Final = 16
+_CONNECTION: Final = struct.Struct(">?????Iqqq")
+_FIELDS: Final = struct.Struct(f">Q{SECRET_BYTES}s{SECRET_BYTES}s??{_CONNECTION.size}s")
+_CHECKSUM_BYTES: Final = 8
+
+
+class Baton(NamedTuple):
+    """Identifies a stream and its next request, and says what is lost if the stream is gone.
+
+    The checksum detects damage and a change of user or database. It is no signature: the two random
+    fields protect a live stream, and the others hold only what any client may set for itself.
+    """
+
+    member_id: int
+    stream_id: bytes
+    nonce: bytes
+    in_transaction: bool
+    has_local_state: bool  # stored SQL or temporary tables
+    connection: bytes  # see ``pack_connection``
+
+    def encode(self, owner: Tenant) -> str:
+        """Return the baton as text for the client."""
+        fields = _FIELDS.pack(*self)
+        return urlsafe_b64encode(fields + _checksum(fields, owner)).decode()
+
+    @classmethod
+    def decode(cls, text: str, owner: Tenant) -> Baton:
+        """Parse a baton. Raises HranaError unless it was issued for ``owner``."""
+        try:
+            data = urlsafe_b64decode(text)
+        except ValueError:
+            data = b""
+        fields = data[: _FIELDS.size]
+        if len(fields) != _FIELDS.size or data[_FIELDS.size :] != _checksum(fields, owner):
+            raise invalid_baton_error()
+        return cls(*_FIELDS.unpack(fields))
+
+
+def invalid_baton_error() -> HranaError:
+    """Return the error for a baton that this cluster has not issued to the client."""
+    return HranaError("BATON_INVALID", "the baton was not issued for this user and database: open a new stream")
+
+
+def _checksum(fields: bytes, owner: Tenant) -> bytes:
+    return hashlib.blake2s(f"{owner.database}/{owner.user}/".encode() + fields, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def pack_connection(state: SessionState) -> bytes:
+    """Return a session's pragmas and counters, with which another session can continue."""
+    message = state.state
+    pragmas = [getattr(message, name) for name in CONNECTION_PRAGMAS]
+    counters = message.last_insert_rowid, message.changes, message.total_changes
+    return _CONNECTION.pack(*pragmas, state.query_only, state.busy_timeout_ms, *counters)
+
+
+def restore_connection(state: SessionState, packed: bytes) -> None:
+    """Apply the result of ``pack_connection`` to a new session."""
+    *pragmas, state.query_only, busy_timeout_ms, rowid, changes, total = _CONNECTION.unpack(packed)
+    message = pb.Connection(last_insert_rowid=rowid, changes=changes, total_changes=min(total, 1 << 62))
+    for name, value in zip(CONNECTION_PRAGMAS, pragmas, strict=True):
+        setattr(message, name, value)
+    state.restore_snapshot(message.SerializeToString())
+    state.handle_pragma(f"PRAGMA busy_timeout={busy_timeout_ms}", in_transaction=False)

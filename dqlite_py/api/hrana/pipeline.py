@@ -1,0 +1,323 @@
+"""Execution of pipelines and cursors on a session, and encoding of their results as JSON."""
+
+from __future__ import annotations
+
+import asyncio
+import binascii
+import json
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from itertools import islice
+from json.encoder import encode_basestring
+from typing import Any, Final, NamedTuple
+
+from dqlite_py.api.hrana.failures import HranaError, from_driver_error
+from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step, split_script
+from dqlite_py.api.hrana.session import HranaSession, control_verb
+from dqlite_py.client import exceptions, statements
+from dqlite_py.client.rows import ResultSet
+from dqlite_py.http.web import BodyReadError
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS
+
+FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
+VALUES_PER_TIME_SLICE: Final = 2000
+MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
+MAX_ATOMIC_STEPS: Final = 5000
+_NOT_AUTOCOMMIT: Final = Condition("not", -1, (Condition("is_autocommit"),))
+_STATISTICS: Final = '"rows_read":0,"rows_written":0,"query_duration_ms":0'
+
+# Receives a chunk of the response, and whether it is the last.
+SendChunk = Callable[[bytes, bool], Awaitable[None]]
+
+
+class Output:
+    """Buffers a response. ``header`` returns its beginning, and is called as late as possible."""
+
+    def __init__(self, send: SendChunk, header: Callable[[], str] = str) -> None:
+        self.flush_count = 0
+        self.parts: list[str] = []
+        self._send, self._header = send, header
+        self._size_chars = 0
+
+    def add(self, text: str) -> None:
+        """Append to the buffer."""
+        self.parts.append(text)
+        self._size_chars += len(text)
+
+    async def pause(self) -> None:
+        """Send the buffer if it is full, and let other tasks run."""
+        if self._size_chars > FLUSH_THRESHOLD_CHARS:
+            await self.flush(is_last=False)
+        await asyncio.sleep(0)
+
+    async def flush(self, *, is_last: bool) -> None:
+        """Send the buffer, waiting while the client is slow."""
+        text = ("" if self.flush_count else self._header()) + "".join(self.parts)
+        self.flush_count, self.parts, self._size_chars = self.flush_count + 1, [], 0
+        await self._send(text.encode(), is_last)
+
+
+class _Executed(NamedTuple):
+    """A statement that has run. Its rows may still be streaming."""
+
+    rows: ResultSet
+    last_rowid: int | None  # None for a query
+    wants_rows: bool
+
+    def counters(self, *rowid_fields: str) -> str:
+        rowid = "null" if self.last_rowid is None else f'"{self.last_rowid}"'
+        fields = "".join([f',"{name}":{rowid}' for name in rowid_fields])
+        return f'"affected_row_count":{max(self.rows.rowcount, 0)}{fields}'
+
+
+class _Batch:
+    """Runs the steps of a batch in order. ``outcomes`` has True, False or None (skipped) for each so far."""
+
+    def __init__(self, session: HranaSession, steps: Sequence[Step]) -> None:
+        self.outcomes: list[bool | None] = []
+        self._session, self._steps = session, steps
+        self._known: list[_Executed | HranaError | None] = []  # of a batch that ran in one call
+
+    async def try_atomic(self) -> None:
+        """Run the whole batch in one call if it is one transaction, as libSQL's clients send it."""
+        steps, session = self._steps, self._session
+        if not _is_one_transaction(steps, session):
+            return
+        batch = [step.statement for step in steps[1:-2]]
+        try:
+            results = await session.try_atomic_write(batch)
+        except HranaError as error:
+            # A skipped step would claim that nothing was committed.
+            failed_steps = len(steps) - 1 if error.code == "OUTCOME_UNKNOWN" else 1
+            self._known = [error if number < failed_steps else None for number in range(len(steps))]
+            return
+        if results is not None:
+            control = _Executed(ResultSet(), None, False)
+            executed = [
+                _Executed(rows, _rowid_for(session.resolve(statement.sql), rowid), statement.wants_rows)
+                for statement, (rows, rowid) in zip(batch, results, strict=True)
+            ]
+            self._known = [control, *executed, control, None]
+
+    async def run_next(self, output: Output) -> _Executed | None:
+        """Run the next step, or return None if it is skipped. The caller appends its outcome."""
+        number = len(self.outcomes)
+        if number and not (self._known and number % 256):
+            await output.pause()
+        if self._known:
+            if isinstance(known := self._known[number], HranaError):
+                raise known.with_traceback(None)
+            return known
+        step = self._steps[number]
+        if step.condition is not None and not self._holds(step.condition):
+            return None
+        return await _execute(self._session, step.statement)
+
+    def _holds(self, condition: Condition) -> bool:
+        match condition.kind:
+            case "ok" | "error":
+                return self.outcomes[condition.step] is (condition.kind == "ok")
+            case "and":
+                return all(map(self._holds, condition.operands))
+            case "or":
+                return any(map(self._holds, condition.operands))
+            case "not":
+                return not self._holds(condition.operands[0])
+        return self._session.is_autocommit
+
+
+def _is_one_transaction(steps: Sequence[Step], session: HranaSession) -> bool:
+    """Return whether the steps are BEGIN, statements that stop at an error, COMMIT, and else ROLLBACK."""
+    if not 3 < len(steps) <= MAX_ATOMIC_STEPS or steps[0].condition is not None:
+        return False
+    commit = len(steps) - 2
+    controls = [steps[number].statement for number in (0, commit, -1)]
+    return (
+        [control_verb(control.sql, session.stored_sql) for control in controls] == ["BEGIN", "COMMIT", "ROLLBACK"]
+        and steps[-1].condition == Condition("not", -1, (Condition("ok", commit),))
+        and all(steps[number + 1].condition in (("ok", number, ()), _NOT_AUTOCOMMIT) for number in range(commit))
+    )
+
+
+def _rowid_for(sql: Sql, last_rowid: int) -> int | None:
+    return None if sql.verb in READ_VERBS or sql.verb in CONTROL_VERBS else last_rowid
+
+
+async def _execute(session: HranaSession, statement: Statement) -> _Executed:
+    rows = await session.run(statement)
+    rowid = _rowid_for(session.resolve(statement.sql), session.session_state.state.last_insert_rowid)
+    return _Executed(rows, rowid, statement.wants_rows)
+
+
+async def _write_rows(executed: _Executed, output: Output, encode: Callable[[list[str], bool], str]) -> None:
+    """Write all rows and close the result. ``encode`` joins some rows, given whether they are the first."""
+    with closing(executed.rows) as result:
+        if result.description is None:
+            return
+        slice_rows, is_first = max(1, VALUES_PER_TIME_SLICE // len(result.description)), True
+        while True:
+            try:
+                await result.prefetch(1)  # one chunk at a time, whatever the size of the rows
+            except exceptions.Error as error:
+                raise from_driver_error(error, "") from None
+            rows = list(islice(iter(result.pop_buffered_row, None), slice_rows))
+            if not rows:
+                return
+            if executed.wants_rows:
+                output.add(encode([",".join(map(_encode_value, row)) for row in rows], is_first))
+            if len(rows) == slice_rows or not is_first:
+                await output.pause()
+            is_first = False
+
+
+def _encode_value(value: Any) -> str:
+    kind = type(value)
+    if kind is int:
+        return f'{{"type":"integer","value":"{value}"}}'
+    if kind is str:
+        return f'{{"type":"text","value":{encode_basestring(value)}}}'
+    if kind is float:
+        number = repr(value).replace("inf", "1e999") if math.isinf(value) else repr(value)
+        return f'{{"type":"float","value":{number}}}'
+    if kind is bytes:  # Go's client cannot read padding
+        return f'{{"type":"blob","base64":"{binascii.b2a_base64(value, newline=False).decode().rstrip("=")}"}}'
+    return '{"type":"null"}'
+
+
+def _encode_columns(columns: Sequence[Sequence[Any]] | None) -> str:
+    return json.dumps([{"name": column[0], "decltype": column[1]} for column in columns]) if columns else "[]"
+
+
+def _join_rows(rows: list[str], is_first: bool) -> str:
+    return f"{'' if is_first else ','}[{'],['.join(rows)}]"
+
+
+def _join_row_entries(rows: list[str], _is_first: bool) -> str:
+    return "".join([f'{{"type":"row","row":[{row}]}}\n' for row in rows])
+
+
+async def _write_result(executed: _Executed, output: Output, prefix: str) -> None:
+    """Write ``prefix`` and a statement's result, or raise HranaError and write nothing.
+
+    If a query fails after some of its rows were sent, a pipeline has no way to report that. This
+    function then raises BodyReadError, which aborts the response.
+    """
+    mark = output.flush_count, len(output.parts)
+    output.add(f'{prefix}{{"cols":{_encode_columns(executed.rows.description)},"rows":[')
+    try:
+        await _write_rows(executed, output, _join_rows)
+    except HranaError as error:
+        if output.flush_count != mark[0]:
+            raise BodyReadError(500, error.message) from None
+        del output.parts[mark[1] :]
+        raise
+    output.add(f"],{executed.counters('last_insert_rowid')},{_STATISTICS}}}")
+
+
+async def run_pipeline(
+    session: HranaSession, requests: Sequence[Request], output: Output, executor: BoundedExecutor
+) -> None:
+    """Run each request, also after one has failed, and write the items of the array of results."""
+    for number, request in enumerate(requests):
+        if number:
+            output.add(",")
+            if number % 64 == 0 or request.kind not in {"store_sql", "close_sql", "close", "get_autocommit", "batch"}:
+                await output.pause()
+        opening = f'{{"type":"ok","response":{{"type":"{request.kind}"'
+        try:
+            if session.closed:
+                raise HranaError("STREAM_CLOSED", "an earlier request has closed the stream")
+            if request.kind == "execute":
+                executed = await _execute(session, request.steps[0].statement)
+                await _write_result(executed, output, f'{opening},"result":')
+            elif request.kind == "batch":
+                output.add(f'{opening},"result":')
+                await _write_batch(session, request.steps, output)
+            else:
+                output.add(opening + await _run_other(session, request, output, executor))
+            output.add("}}")
+        except HranaError as error:
+            output.add(f'{{"type":"error","error":{error.to_json()}}}')
+
+
+async def _write_batch(session: HranaSession, steps: Sequence[Step], output: Output) -> None:
+    batch, errors, error_count = _Batch(session, steps), ["null"] * len(steps), 0
+    await batch.try_atomic()
+    output.add('{"step_results":[')
+    for number in range(len(steps)):
+        separator, outcome = "," if number else "", None
+        try:
+            if (executed := await batch.run_next(output)) is not None:
+                await _write_result(executed, output, separator)
+                outcome = True
+        except HranaError as error:
+            outcome, error_count = False, error_count + 1
+            errors[number] = error.to_json() if error_count <= MAX_DETAILED_ERRORS else error.to_json(50)
+        if not outcome:
+            output.add(f"{separator}null")
+        batch.outcomes.append(outcome)
+    output.add(f'],"step_errors":[{",".join(errors)}]}}')
+
+
+async def _run_other(session: HranaSession, request: Request, output: Output, executor: BoundedExecutor) -> str:
+    """Run a request without rows, and return the fields of its response."""
+    match request.kind:
+        case "sequence":
+            text = session.resolve(request.sql or request.sql_id).text
+            script = split_script(text) if len(text) <= MAX_CACHED_SQL_CHARS else await executor.run(split_script, text)
+            for sql in script:
+                await _write_rows(await _execute(session, Statement(sql, [], {}, False)), output, _join_rows)
+                await output.pause()
+        case "describe":
+            sql = session.resolve(request.sql or request.sql_id)
+            columns = _encode_columns(await session.describe(sql))
+            is_read_only = statements.is_read_only(sql.text) or (
+                sql.verb in CONTROL_VERBS and not statements.begin_takes_write_lock(sql.text)
+            )
+            fields = {
+                "params": [{"name": name} for name in sql.parameters],
+                "is_explain": sql.verb == "EXPLAIN",
+                "is_readonly": is_read_only,
+            }
+            return f',"result":{{"cols":{columns},{json.dumps(fields)[1:]}'
+        case "store_sql":
+            assert request.sql is not None
+            session.store_sql(request.sql_id, request.sql)
+        case "close_sql":
+            session.close_sql(request.sql_id)
+        case "get_autocommit":
+            return f',"is_autocommit":{json.dumps(session.is_autocommit)}'
+        case _:
+            await session.rollback()  # it waits until the write lock is free
+            await session.close()
+    return ""
+
+
+async def run_cursor(
+    session: HranaSession, steps: Sequence[Step], output: Output, release: Callable[[], object]
+) -> None:
+    """Run a batch, and write its entries as lines of JSON.
+
+    ``release`` is called when the last statement has run, because a client may send its next request
+    while it reads that statement's rows.
+    """
+    batch = _Batch(session, steps)
+    await batch.try_atomic()
+    for number in range(len(steps)):
+        outcome = None
+        try:
+            if (executed := await batch.run_next(output)) is not None:
+                if number == len(steps) - 1:
+                    release()
+                columns = _encode_columns(executed.rows.description)
+                output.add(f'{{"type":"step_begin","step":{number},"cols":{columns}}}\n')
+                await _write_rows(executed, output, _join_row_entries)
+                # The second spelling is that of Rust's client.
+                output.add(f'{{"type":"step_end",{executed.counters("last_insert_rowid", "last_inserted_rowid")}}}\n')
+                outcome = True
+        except HranaError as error:
+            output.add(f'{{"type":"step_error","step":{number},"error":{error.to_json()}}}\n')
+            outcome = False
+        batch.outcomes.append(outcome)

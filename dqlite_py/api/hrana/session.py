@@ -1,0 +1,258 @@
+"""The SQL connection behind a Hrana stream: a driver session with SQLite's own rules for BEGIN and COMMIT."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from dqlite_py import sqltext
+from dqlite_py.api.hrana.failures import HranaError, from_driver_error
+from dqlite_py.api.hrana.requests import CONTROL_VERBS, Sql, Statement
+from dqlite_py.api.hrana.transport import RouteTransport
+from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
+from dqlite_py.client import admin, exceptions, statements
+from dqlite_py.client.failover import FailoverClient
+from dqlite_py.client.idempotency_keys import IdempotencyKeyGenerator
+from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.client.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
+from dqlite_py.client.settings import Settings
+from dqlite_py.client.transaction import MAX_REPLAY_BYTES
+from dqlite_py.client.values import UnadaptedValue, encode_parameters_into, has_adapter
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.admission import ResultMemory
+from dqlite_py.sqlite.user.columns import DESCRIBE_PREFIX
+from dqlite_py.transaction_control import parse_transaction_control
+
+# How long a statement waits for a leader or for another writer. It exceeds the default of
+# --sql-idle-timeout, so that a writer outlasts an abandoned transaction.
+TIMEOUT_S: Final = 15.0
+MAX_STORED_SQL: Final = 1000
+MAX_BUFFERED_RESULT_BYTES: Final = 256 << 10  # of a query on a snapshot; the rest is streamed
+STORED_SQL_OVERHEAD_BYTES: Final = 512
+_BEGIN_READONLY: Final = sqltext.statement_pattern(r"begin\s+(?:transaction\s+)?readonly(?:\s+transaction)?[\s;]*\Z")
+_ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
+_SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER", "DROP"}
+_VALUE_TYPES: Final[tuple[type, ...]] = (int, float, str, bytes, type(None))
+
+
+class HranaSession(DriverSession):
+    """A driver session in autocommit mode, with stored SQL. Its methods raise only HranaError.
+
+    ``refusal`` is set if the stream's predecessor is gone. Every statement then fails with it, and
+    with ``awaits_rollback`` until the client ends the transaction that it believes to be open.
+    """
+
+    def __init__(
+        self, database: str, transport: RouteTransport, keys: IdempotencyKeyGenerator, memory: ResultMemory
+    ) -> None:
+        # As in libSQL, foreign keys are on: most clients cannot set a pragma for each of their streams.
+        settings = Settings(database=database, autocommit=True, foreign_keys=True, timeout_s=TIMEOUT_S)
+        super().__init__(settings, FailoverClient(settings, lambda _address: transport))
+        self.transport = transport
+        self.keys = self._keys = keys
+        self.stored_sql: dict[int, Sql] = {}
+        self.refusal: HranaError | None = None
+        self.awaits_rollback = False
+        self._memory = memory
+        self._charged_bytes = 0  # for the open transaction
+        self._snapshot_result: ResultSet | None = None
+
+    @property
+    def is_autocommit(self) -> bool:
+        """Whether no transaction is open. A lost one counts as open until its rollback."""
+        return not (self.in_transaction or self.awaits_rollback)
+
+    @property
+    def has_local_state(self) -> bool:
+        """Whether the session has state, apart from a transaction, that no baton can carry."""
+        return bool(self.stored_sql) or self.may_have_temporary_objects
+
+    def resolve(self, sql: Sql | int) -> Sql:
+        """Return the text that a request has given, either itself or by the ID of stored SQL."""
+        text = self.stored_sql.get(sql) if isinstance(sql, int) else sql
+        if text is None:
+            raise self.refusal or HranaError("SQL_NOT_FOUND", f"no SQL is stored under the ID {sql}")
+        return text
+
+    def store_sql(self, sql_id: int, sql: Sql) -> None:
+        """Store a text under an unused ID."""
+        if sql_id in self.stored_sql:
+            raise HranaError("SQL_EXISTS", f"SQL is already stored under the ID {sql_id}")
+        if len(self.stored_sql) >= MAX_STORED_SQL or not self._memory.try_reserve(_stored_bytes(sql)):
+            raise HranaError("SQL_STORE_TOO_MANY", "too much SQL is stored: close some of it, or close idle streams")
+        self.stored_sql[sql_id] = sql
+
+    def close_sql(self, sql_id: int) -> None:
+        """Delete a stored text, if there is one."""
+        if (sql := self.stored_sql.pop(sql_id, None)) is not None:
+            self._memory.release(_stored_bytes(sql))
+
+    async def run(self, statement: Statement) -> ResultSet:
+        """Run one statement. The caller must close the result."""
+        sql = self.resolve(statement.sql)
+        _require_statement(sql)
+        try:
+            if sql.verb in _ENDING_VERBS:
+                return await self._end(sql)
+            self._admit()
+            if sql.verb == "BEGIN":
+                return await self._begin_statement(sql)
+            return await self._execute_creating_default(sql.text, _bind(sql, statement))
+        except exceptions.Error as error:
+            raise from_driver_error(error, self.settings.database) from None
+        finally:
+            if not self.in_transaction:
+                self.session_state.is_read_only = False
+                self._memory.release(self._charged_bytes)
+                self._charged_bytes = self.transport.transaction_bytes = 0
+
+    def _admit(self) -> None:
+        """Refuse a statement if the stream is unusable, or its replay history exceeds the memory quota."""
+        if self.refusal is not None:
+            raise self.refusal.with_traceback(None)
+        due_bytes = min(self.transport.transaction_bytes, MAX_REPLAY_BYTES) - self._charged_bytes
+        if due_bytes and not self._memory.try_reserve(due_bytes):
+            raise HranaError("TOO_MANY_REQUESTS", "open transactions take too much memory: roll back and retry")
+        self._charged_bytes += due_bytes
+
+    async def _begin_statement(self, sql: Sql) -> ResultSet:
+        is_read_only = _BEGIN_READONLY.match(sql.text) is not None
+        result = await self._execute_creating_default("BEGIN" if is_read_only else sql.text, [])
+        self.session_state.is_read_only = is_read_only
+        if self._deferred is not None:
+            self._deferred.max_buffered_bytes = MAX_BUFFERED_RESULT_BYTES
+        return result
+
+    async def _end(self, sql: Sql) -> ResultSet:
+        """Run COMMIT or ROLLBACK, which fail outside a transaction, unlike the driver's."""
+        statements.parse_transaction_control_or_raise(sql.text)
+        is_rollback, refusal = sql.verb == "ROLLBACK", self.refusal
+        if refusal is not None:
+            if not is_rollback:
+                raise refusal.with_traceback(None)
+            self.refusal, self.awaits_rollback = None, False
+        elif not self.in_transaction and self._commit_failure is None:
+            action = "rollback" if is_rollback else "commit"
+            raise exceptions.generic_sqlite_error(f"cannot {action} - no transaction is active")
+        return await self.execute(sql.text, ())
+
+    async def _execute_creating_default(self, sql: str, values: Sequence[object]) -> ResultSet:
+        """Run a statement, and create the default database if it is missing."""
+        previous, self._snapshot_result = self._snapshot_result, None
+        if previous is not None and self._deferred is not None and statements.is_read_only(sql):
+            # The driver would buffer all rows that a cursor has not fetched yet.
+            previous.abort_stream("a later query of the transaction has closed this cursor: read it to its end first")
+        try:
+            result = await self.execute(sql, values)
+        except exceptions.OperationalError as error:
+            if self.settings.database != DEFAULT_DATABASE or not exceptions.is_no_such_database(error):
+                raise
+            try:
+                await admin.create_database(self.servers, DEFAULT_DATABASE, if_absent=True)
+            except exceptions.Error as refused:
+                raise error from refused
+            result = await self.execute(sql, values)
+        if self._deferred is not None:
+            self._snapshot_result = result if statements.is_read_only(sql) else previous
+        return result
+
+    async def describe(self, sql: Sql) -> Sequence[tuple[str | None, ...]]:
+        """Return the name and declared type of each result column, without running the statement."""
+        _require_statement(sql)
+        if sql.verb in CONTROL_VERBS or (sql.verb == "PRAGMA" and not statements.is_read_only(sql.text)):
+            return ()
+        if sql.verb == "PRAGMA":
+            name, value = sqltext.parse_pragma(sql.text)
+            if name == QUERY_ONLY or name in CONNECTION_PRAGMAS:  # the session serves these itself
+                return [(name, None)] if value is None else ()
+        explained = Sql("EXPLAIN")
+        explained.text = DESCRIBE_PREFIX + sql.text  # without a second analysis
+        result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
+        result.close()
+        return result.description or ()
+
+    async def try_atomic_write(self, batch: Sequence[Statement]) -> list[tuple[ResultSet, int]] | None:
+        """Run statements as one transaction in a single Execute call, which shares its log entry.
+
+        Return each result with its last rowid. Return None if the statements have had no effect and
+        must run one by one, which is also how the results before a failed statement are found.
+        """
+        state = self.session_state
+        if self.refusal is not None or self.in_transaction or state.query_only:
+            return None
+        try:
+            texts = [self.resolve(statement.sql) for statement in batch]
+            if not _can_share_request(texts):
+                return None
+            messages = [pb.Statement(sql=sql.text) for sql in texts]
+            for message, sql, statement in zip(messages, texts, batch, strict=True):
+                encode_parameters_into(message.parameters.add(), _bind(sql, statement))
+        except HranaError:
+            return None
+        self._commit_failure = None
+        try:
+            responses = await self._commit_in_one_request(messages)
+        except exceptions.Error as error:
+            has_failed_statement = error.sqlite_errorcode is not None and not exceptions.is_locked(error)
+            if has_failed_statement or exceptions.is_no_such_database(error):
+                return None
+            raise from_driver_error(error, self.settings.database) from None
+        results = []
+        for sql, response in zip(texts, responses, strict=True):
+            state.record_result(sql.verb, response)
+            results.append((to_result_set(response, sql.verb), state.state.last_insert_rowid))
+        return results
+
+    def abandon(self) -> None:
+        """Roll back the open transaction and release the stream's memory, without waiting."""
+        super().abandon()
+        self._memory.close()
+
+
+def control_verb(sql: Sql | int, stored: Mapping[int, Sql]) -> str:
+    """Return BEGIN, COMMIT or ROLLBACK if ``sql`` is such a statement in SQLite's own syntax."""
+    text = stored.get(sql) if isinstance(sql, int) else sql
+    return "" if text is None or text.is_too_complex else _control_verb(text.text)
+
+
+@sqltext.cache_by_sql
+def _control_verb(text: str) -> str:
+    control = None if _BEGIN_READONLY.match(text) else parse_transaction_control(text)
+    return "" if control is None else control.verb
+
+
+def _can_share_request(texts: Sequence[Sql]) -> bool:
+    """Return whether one Execute call can run these statements, and whether any of them writes."""
+    verbs = {sql.verb for sql in texts}
+    is_small = sum(len(sql.text) for sql in texts) <= MAX_REQUEST_BYTES
+    is_simple = verbs <= _SHAREABLE_VERBS and not any(sql.is_too_complex for sql in texts)
+    return is_small and is_simple and not verbs <= sqltext.READ_VERBS
+
+
+def _stored_bytes(sql: Sql) -> int:
+    return 4 * len(sql.text) + 8 * len(sql.parameters) + STORED_SQL_OVERHEAD_BYTES
+
+
+def _require_statement(sql: Sql) -> None:
+    if not sql.verb:
+        raise HranaError("SQL_NO_STATEMENT", "the SQL text contains no statement")
+    if sql.is_too_complex:
+        raise HranaError("SQLITE_TOOBIG", f"the {sql.verb} statement is too long or too complex: shorten it")
+
+
+def _bind(sql: Sql, statement: Statement) -> Sequence[object]:
+    """Return a statement's arguments by position. A named one, with or without its prefix, takes precedence."""
+    values, named = statement.args, statement.named_args
+    if named:
+        values = []
+        for index, name in enumerate(sql.parameters):
+            if name is not None and (name in named or name[1:] in named):
+                values.append(named[name if name in named else name[1:]])
+            elif index < len(statement.args):
+                values.append(statement.args[index])
+            else:
+                raise HranaError("ARGS_INVALID", f"no value was supplied for the parameter {name or index + 1}")
+        values += statement.args[len(values) :]  # the server refuses these
+    # A program that embeds this member may have registered adapters for its own values.
+    return list(map(UnadaptedValue, values)) if any(map(has_adapter, _VALUE_TYPES)) else values
