@@ -122,7 +122,12 @@ class AsyncCursor(CursorState):
 
     async def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor. See ``Cursor.execute``."""
-        self._set_result(await self._run(lambda s: s.execute(sql, parameters, consistency)))
+
+        def execute(session: DriverSession) -> Coroutine[Any, Any, ResultSet]:
+            run = session.execute_with_functions if session.functions.is_needed else session.execute
+            return run(sql, parameters, consistency)
+
+        self._set_result(await self._run(execute))
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:

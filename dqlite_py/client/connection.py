@@ -25,6 +25,7 @@ from dqlite_py.client.session import DriverSession, ParameterValues, open_sessio
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
+from dqlite_py.pb.sql_pb2 import Function
 
 CursorT = TypeVar("CursorT", bound="Cursor")
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -34,7 +35,6 @@ RowFactory = Callable[[Any, tuple[Any, ...]], Any]
 # The values of getlimit(), indexed by category. The sizes of values and statements follow from the
 # size of a log entry. Databases cannot be attached, and queries get no worker threads.
 SQLITE_LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0, 50_000, 32_766, 1000, 0)
-MAX_FUNCTION_ARGUMENTS: Final = SQLITE_LIMITS[sqlite3.SQLITE_LIMIT_FUNCTION_ARG]
 # The arguments that sqlite3.connect() accepts by position after the database, in order.
 POSITIONAL_ARGUMENTS: Final = (
     "timeout", "detect_types", "isolation_level", "check_same_thread", "factory",
@@ -51,7 +51,7 @@ def _unsupported(name: str, instead: str) -> Callable[..., Never]:
 
 
 _USE_BACKUP_HINT = "copy the database into a sqlite3 connection with backup(), and use that"
-_PER_SERVER_HINT = "SQLite runs on the servers, which control its limits and options"
+_PER_SERVER_HINT = "SQLite runs on the servers, which control its options"
 
 
 class Target(str):
@@ -81,7 +81,7 @@ def named_arguments(arguments: Sequence[Any], keywords: dict[str, Any]) -> dict[
 
 
 class ConnectionProperties:
-    """The properties that ``Connection`` and ``AsyncConnection`` share."""
+    """The properties and methods that ``Connection`` and ``AsyncConnection`` share."""
 
     session: DriverSession
 
@@ -106,6 +106,84 @@ class ConnectionProperties:
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
         return self.session.in_transaction
+
+    def _require_open(self) -> None:
+        if self.session.closed:
+            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
+
+    def create_function(
+        self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
+    ) -> None:
+        """Register a Python function for use in SQL, or remove it if ``func`` is None.
+
+        The function runs in this program, and each call costs a round trip to the server. It must
+        return within 10 seconds, and must not use this connection. If it is ``deterministic``, a
+        statement calls it only once for the same arguments, and an index may use it.
+        """
+        if local := self._register(Function.SCALAR, name, narg, func, deterministic=deterministic):
+            local.set_function(name, narg, func, deterministic=deterministic)
+
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
+        """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
+
+        It runs as described for ``create_function``.
+        """
+        if local := self._register(Function.AGGREGATE, name, n_arg, aggregate_class):
+            local.set_aggregate(name, n_arg, aggregate_class)
+
+    def create_window_function(self, name: str, num_params: int, aggregate_class: Callable[..., Any] | None) -> None:
+        """Register a window function: a class with ``step``, ``value``, ``inverse`` and
+        ``finalize``.
+
+        It runs as described for ``create_function``.
+        """
+        if local := self._register(Function.WINDOW, name, num_params, aggregate_class):
+            local.set_window_function(name, num_params, aggregate_class)
+
+    def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
+        """Register a Python function that compares two strings as a collation.
+
+        It runs as described for ``create_function``. BINARY cannot be replaced.
+        """
+        if local := self._register(Function.COLLATION, name, 0, callback):
+            local.set_collation(name, callback)
+
+    def _register(self, kind: Any, name: str, argument_count: int, target: Any, *, deterministic: bool = False) -> Any:
+        """Record a registration. Return the embedded member's registry, or None without one."""
+        self._require_open()
+        self.session.functions.register(kind, name, argument_count, target, deterministic=deterministic)
+        return self.session.app_functions
+
+    def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
+        """Call ``authorizer`` for each operation of a statement, as ``sqlite3`` does; None removes it.
+
+        It runs as described for ``create_function``, so every statement becomes slower.
+        """
+        self._require_open()
+        self.session.functions.set_authorizer(authorizer)
+
+    def getlimit(self, category: int) -> int:
+        """Return one of SQLite's limits. Raises ProgrammingError for an unknown category."""
+        self._require_open()
+        if not 0 <= category < len(SQLITE_LIMITS):
+            raise exceptions.ProgrammingError("'category' is out of bounds")
+        return self.session.functions.limits.get(category, SQLITE_LIMITS[category])
+
+    def setlimit(self, category: int, limit: int, /) -> int:
+        """Set one of SQLite's limits for this connection, and return its previous value.
+
+        A limit cannot exceed the servers' own, and a negative ``limit`` changes nothing. While any
+        limit but SQLITE_LIMIT_SQL_LENGTH is lowered, every statement is slower. Raises
+        NotSupportedError for SQLITE_LIMIT_VDBE_OP.
+        """
+        previous = self.getlimit(category)
+        if index(limit) >= SQLITE_LIMITS[category]:
+            self.session.functions.set_limit(category, None)
+        elif limit >= 0 and category == sqlite3.SQLITE_LIMIT_VDBE_OP:
+            raise exceptions.NotSupportedError("SQLITE_LIMIT_VDBE_OP cannot be lowered: servers limit memory instead")
+        elif limit >= 0:
+            self.session.functions.set_limit(category, limit)
+        return previous
 
 
 class Connection(ConnectionProperties):
@@ -191,10 +269,6 @@ class Connection(ConnectionProperties):
             return self.run(with_progress_handler(work, handler, self.interrupt))
         finally:
             work.close()  # it has not started if the connection was busy
-
-    def _require_open(self) -> None:
-        if self.session.closed:
-            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
 
     @property
     def autocommit(self) -> int:
@@ -356,17 +430,12 @@ class Connection(ConnectionProperties):
             backup.drop_internal_tables(path)
             yield path
 
-    def getlimit(self, category: int) -> int:
-        """Return one of SQLite's limits. Raises ProgrammingError for an unknown category."""
-        if not 0 <= category < len(SQLITE_LIMITS):
-            raise exceptions.ProgrammingError("'category' is out of bounds")
-        return SQLITE_LIMITS[category]
-
     def set_trace_callback(self, callback: Callable[[str], Any] | None) -> None:
         """Call ``callback`` with the text of each statement, without its parameters; None disables
         it.
         """
-        self.session.trace = callback or (lambda _statement: None)
+        functions = self.session.functions
+        self.session.trace = lambda sql: None if callback is None or functions.is_repeating else callback(sql)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Call ``progress_handler`` every 50 ms while a statement or a fetch waits for a server.
@@ -384,71 +453,6 @@ class Connection(ConnectionProperties):
             )
         self._progress_handler = handler
 
-    def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
-        """Reject an authorizer callback with NotSupportedError, because statements run on a server.
-
-        ``None`` is accepted, for compatibility with ``sqlite3``. Use the cluster's users and roles
-        to restrict access.
-        """
-        self._require_open()
-        if authorizer is not None:
-            raise exceptions.NotSupportedError(
-                "set_authorizer() is not supported: restrict access with the cluster's users and roles, "
-                "or make this connection read-only with PRAGMA query_only=ON"
-            )
-
-    def create_function(
-        self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
-    ) -> None:
-        """Register a Python function for use in SQL, or remove it if ``func`` is None.
-
-        Servers cannot run Python code, so a statement that calls the function raises
-        OperationalError, even if a built-in function has the same name. Only a connection to an
-        embedded member (``Node.connect``) runs the function, in queries outside a transaction. Its
-        other statements, and those of ``sqlite+dqlite://``, use a built-in of that name instead.
-        """
-        if local := self._register("function", name, narg, func):
-            local.set_function(name, narg, func, deterministic=deterministic)
-
-    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
-        """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
-
-        The restrictions of ``create_function`` apply.
-        """
-        if local := self._register("function", name, n_arg, aggregate_class):
-            local.set_aggregate(name, n_arg, aggregate_class)
-
-    def create_window_function(self, name: str, num_params: int, aggregate_class: Callable[..., Any] | None) -> None:
-        """Register a window function: a class with ``step``, ``value``, ``inverse`` and
-        ``finalize``.
-
-        The restrictions of ``create_function`` apply.
-        """
-        if local := self._register("function", name, num_params, aggregate_class):
-            local.set_window_function(name, num_params, aggregate_class)
-
-    def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """Register a Python function that compares two strings as a collation.
-
-        The restrictions of ``create_function`` apply. BINARY cannot be replaced.
-        """
-        if not (callback is None or callable(callback)):
-            raise TypeError("parameter must be callable")  # sqlite3's text
-        if local := self._register("collation", name, 0, callback):
-            local.set_collation(name, callback)
-
-    def _register(self, kind: str, name: object, argument_count: int, implementation: object) -> Any:
-        """Record a registration. Return the embedded member's registry, or None without one."""
-        self._require_open()
-        if not isinstance(name, str):
-            raise TypeError(f"the name of a {kind} must be a str, not {type(name).__name__}")
-        if not -1 <= index(argument_count) <= MAX_FUNCTION_ARGUMENTS:
-            raise exceptions.OperationalError(
-                f"cannot create the function {name}: the number of arguments must be -1 to {MAX_FUNCTION_ARGUMENTS}"
-            )
-        self.session.function_guard.register(kind, name, argument_count, implementation)
-        return self.session.app_functions
-
     def enable_load_extension(self, enable: bool, /) -> None:
         """Do nothing, because ``load_extension`` raises NotSupportedError in either case."""
         del enable
@@ -457,7 +461,6 @@ class Connection(ConnectionProperties):
     load_extension = _unsupported(
         "load_extension", f"FTS5, R*Tree and JSON are built in. For others, {_USE_BACKUP_HINT}"
     )
-    setlimit = _unsupported("setlimit", _PER_SERVER_HINT)
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
     setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}. Use PRAGMA foreign_keys to enforce foreign keys")
     serialize = _unsupported("serialize", _USE_BACKUP_HINT)
@@ -659,29 +662,22 @@ class Cursor(CursorState):
         if self._rows is not NO_ROWS:
             self._reset()
         session = self._session
-        if session.function_guard.registered:
-            rows = self._run_guarded(sql, lambda: session.execute(sql, parameters, consistency))
-        else:
-            rows = self.connection.run_statement(session.execute(sql, parameters, consistency))
-        self._set_result(rows)
+        execute = session.execute_with_functions if session.functions.is_needed else session.execute
+        self._set_result(self.connection.run_statement(execute(sql, parameters, consistency)))
         return self
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
         self._reset()
-        self._set_result(self._run_guarded(sql, lambda: self._session.execute_many(sql, parameters)))
+        self._set_result(self.connection.run_statement(self._session.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         self._reset()
-        self._run_guarded(script, lambda: execute_script(self._session, script))
+        self.connection.run_statement(execute_script(self._session, script))
         self._set_result(ResultSet())
         return self
-
-    def _run_guarded(self, sql: str, execute: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        guard = self._session.function_guard
-        return self.connection.run_statement(guard.run(sql, execute) if guard.registered else execute())
 
     def fetchone(self) -> Any:
         """Return the next row, or None if no rows remain."""

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 from dqlite_py.client import exceptions, forks
 from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.function_calls import CallEvaluator
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.settings import Consistency
 from dqlite_py.client.transaction import (
-    MAX_REPLAY_BYTES,
-    MAX_REPLAY_REQUESTS,
     ClientTransaction,
     ReadSet,
+    ReplayHistory,
     Request,
     are_equivalent,
 )
@@ -71,6 +71,9 @@ class _QueryReply:
             if message.HasField("error"):
                 response.ClearField("result")
                 response.error.CopyFrom(message.error)
+            elif message.HasField("function_calls"):
+                response.ClearField("result")
+                response.function_calls.CopyFrom(message.function_calls)
             elif message.packed_rows:
                 response.result.packed_rows.append(message.packed_rows)
                 size_bytes += len(message.packed_rows)
@@ -151,8 +154,7 @@ class DeferredTransaction:
         self._streaming: _QueryReply | None = None  # the last result, if it was too large to buffer
         self._is_outdated = False  # an upgrade has found that its reads are no longer current
         self._level: Consistency | None = None  # of the first read; None before it
-        self._history: list[tuple[Request, Any]] = []
-        self._history_bytes = 0
+        self._history = ReplayHistory()
         self._savepoints: list[str] = []
         forks.register_fork_listener(self)
 
@@ -171,31 +173,46 @@ class DeferredTransaction:
             raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
         control.update_savepoints(self._savepoints)
 
-    async def read(self, statement: sql_pb2.Statement, state: sql_pb2.Connection, level: Consistency) -> ResultSet:
-        """Run a query on the snapshot, and return its result.
+    async def read(
+        self,
+        statement: sql_pb2.Statement,
+        state: sql_pb2.Connection,
+        level: Consistency,
+        calls: CallEvaluator | None = None,
+    ) -> ResultSet:
+        """Run a query on the snapshot, and return its result. ``calls`` serves its callbacks.
 
         The first query takes the snapshot, at the consistency ``level``. Raises the query's error,
         SnapshotUnsupported, or TransactionLost if the snapshot was lost and cannot be replaced.
         """
-        request, level = Request(execute=statement, connection=state), self._level or level
-        reply = await self._query(request, level)
-        self._level, response = level, reply.response
-        self._streaming = None if reply.is_complete else reply
-        if response.error.code != _SQLITE_INTERRUPT:  # the program has learned nothing from that
-            self._record(request, reply)
+        request = Request(execute=statement, connection=state) if calls is None else calls.request(statement, state)
+        level, interruptions = self._level or level, self._servers.interruptions
+        finished_steps = len(self._history.steps)
+        try:
+            reply = await self._query(request, level)
+            while calls is not None and reply.response.HasField("function_calls"):
+                self._record(request, reply)
+                request = Request(function_result=calls.evaluate(reply.response.function_calls), connection=state)
+                if self._servers.interruptions != interruptions:
+                    self.close()
+                    raise exceptions.interrupted_error()
+                reply = await self._query(request, level)
+            self._level, response = level, reply.response
+            self._streaming = None if reply.is_complete else reply
+            if response.error.code != _SQLITE_INTERRUPT:  # the program has learned nothing from that
+                self.reads.add(reply.first)
+                self._record(request, reply)
+                finished_steps = len(self._history.steps)
+        finally:
+            del self._history.steps[finished_steps:]  # a replay must not leave a query waiting for a result
         if response.HasField("error"):
             raise exceptions.from_statement_error(response.error)
         return ResultSet(response.result.columns, decode_rows(response.result), stream=self._streaming)
 
     def _record(self, request: Request, reply: _QueryReply) -> None:
-        self.reads.add(reply.first)
-        if self.is_replayable:
-            self._history.append((request, reply.response))
-            self._history_bytes += request.ByteSize() + reply.response.ByteSize()
-            is_large = self._history_bytes > MAX_REPLAY_BYTES or len(self._history) > MAX_REPLAY_REQUESTS
-            if is_large or not reply.is_complete:
-                self.is_replayable = False
-                self._history.clear()
+        if self.is_replayable and not (reply.is_complete and self._history.record(request, reply.response)):
+            self.is_replayable = False
+            self._history.steps.clear()
 
     async def _query(self, request: Request, level: Consistency) -> _QueryReply:
         """Run a query, and take a new snapshot if there is none or it is lost."""
@@ -219,16 +236,17 @@ class DeferredTransaction:
 
     async def _query_new_snapshot(self, request: Request, level: Consistency) -> _QueryReply:
         """Run a query on a new snapshot, which must agree with the earlier reads."""
-        opening = self._history[0][0] if self._history else request
+        continues_query = request.HasField("function_result")  # only a replay can bring it to that point
+        if continues_query and not self.is_replayable:
+            raise self._mark_lost()
+        opening = self._history.steps[0][0] if self._history.steps else request
         stream, first = await self._open(self._to_query(opening, level))
         try:
             reply = _QueryReply(stream, first)
             await reply.buffer_result(opening, self.max_buffered_bytes)
-            if not (self.reads.all_reads_saw_version(first.version) or await self._reads_agree(stream, reply, level)):
-                self.is_lost = True
-                raise exceptions.transaction_lost_error(
-                    "its snapshot was lost in a failover or after too many writes, and the data has changed since"
-                )
+            is_unchanged = not continues_query and self.reads.all_reads_saw_version(first.version)
+            if not (is_unchanged or await self._reads_agree(stream, reply, level)):
+                raise self._mark_lost()
             self.reads.advance_to(first.version)
             if opening is not request:
                 await reply.drain()
@@ -239,11 +257,17 @@ class DeferredTransaction:
         self._stream = stream
         return reply
 
+    def _mark_lost(self) -> exceptions.TransactionLost:
+        self.is_lost = True
+        return exceptions.transaction_lost_error(
+            "its snapshot was lost in a failover or after too many writes, and the data has changed since"
+        )
+
     async def _reads_agree(self, stream: CallStream, first: _QueryReply, level: Consistency) -> bool:
         """Return whether the recorded reads return the same on a new snapshot. The first has already run."""
-        if not (self.is_replayable and first.agrees_with(self._history[0][1])):
+        if not (self.is_replayable and first.agrees_with(self._history.steps[0][1])):
             return False
-        for request, recorded in self._history[1:]:
+        for request, recorded in self._history.steps[1:]:
             if not (await self._exchange(stream, request, level)).agrees_with(recorded):
                 return False
         return True
@@ -269,7 +293,7 @@ class DeferredTransaction:
         return reply
 
     def _to_query(self, request: Request, level: Consistency) -> sql_pb2.QueryRequest:
-        return sql_pb2.QueryRequest(
+        query = sql_pb2.QueryRequest(
             database=self._database,
             statement=request.execute,
             consistency=level.level,
@@ -277,6 +301,12 @@ class DeferredTransaction:
             connection=request.connection,
             packs_rows=True,
         )
+        if request.HasField("execute_with_callbacks"):
+            query.statement.CopyFrom(request.execute_with_callbacks.statement)
+            query.callbacks.CopyFrom(request.execute_with_callbacks.callbacks)
+        elif request.HasField("function_result"):
+            query.function_result.CopyFrom(request.function_result)
+        return query
 
     def require_current(self) -> None:
         """Raise SQLITE_BUSY_SNAPSHOT if an upgrade has failed with it. As in SQLite, that is final."""
@@ -295,7 +325,7 @@ class DeferredTransaction:
         and without that code if ``transaction`` is lost meanwhile.
         """
         if transaction.are_reads_current or self.reads.all_reads_saw_version(transaction.version):
-            for request, response in self._history:
+            for request, response in self._history.steps:
                 transaction.record(request, response)
         elif not (self.is_replayable and await self._reads_agree_in(transaction)):
             self._is_outdated = True
@@ -306,7 +336,7 @@ class DeferredTransaction:
             await transaction.result()
 
     async def _reads_agree_in(self, transaction: ClientTransaction) -> bool:
-        for request, recorded in self._history:
+        for request, recorded in self._history.steps:
             await transaction.send(request)
             if not are_equivalent(await transaction.receive_response(), recorded):
                 return False

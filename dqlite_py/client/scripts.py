@@ -60,6 +60,7 @@ class ScriptRunner:
         self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
         self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
         self._declares_foreign_key = self._declares_deferred = self._declares_temporary = False
+        self._needs_callbacks = False  # if so, each statement needs a request of its own
 
     async def run(self, script: str) -> None:
         """Split an SQL script into statements and run them, in one transaction where possible.
@@ -72,6 +73,9 @@ class ScriptRunner:
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
         self._declares_temporary = any(creates_temporary_object(sql) for verb, sql in parts if verb == "CREATE")
+        self._needs_callbacks = await self._session.functions.may_be_called_by_script(script) or (
+            self._session.has_callbacks
+        )
         if any(verb in _ENDS_OR_BEGINS for verb, _ in parts):
             await self._in_order(parts)
             return
@@ -82,7 +86,7 @@ class ScriptRunner:
         """Run the statements in one transaction, and in one request if they fit."""
         session, texts = self._session, [sql for _, sql in parts]
         session.session_state.require_writable()
-        if sum(map(len, texts)) >= self._max_characters:
+        if self._needs_callbacks or sum(map(len, texts)) >= self._max_characters:
             try:
                 await self._in_order([("BEGIN", "BEGIN IMMEDIATE"), *parts, ("COMMIT", "COMMIT")])
             except BaseException:
@@ -104,14 +108,16 @@ class ScriptRunner:
         """
         for changes_rows, group in groupby(parts, lambda part: part[0] in DML_VERBS):
             texts = [sql for _, sql in group]
-            if changes_rows and len(texts) > 1:
+            if changes_rows and len(texts) > 1 and not self._needs_callbacks:
                 await self.run_dml(texts)
             else:
                 await self._one_by_one(texts)
 
     async def _one_by_one(self, texts: Sequence[str]) -> None:
+        session = self._session
+        execute = session.execute_with_functions if self._needs_callbacks else session.execute
         for sql in texts:
-            (await self._session.execute(sql, ())).close()
+            (await execute(sql, ())).close()
 
     async def run_dml(self, texts: Sequence[str]) -> None:
         """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""

@@ -20,7 +20,7 @@ from dqlite_py import sqltext
 from dqlite_py.client import admin, exceptions, statements
 from dqlite_py.client.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.function_guard import FunctionGuard
+from dqlite_py.client.functions import ConnectionFunctions
 from dqlite_py.client.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
     IdempotencyKeyGenerator,
@@ -57,6 +57,7 @@ LEVELS_THAT_ISOLATE_READS = {"IMMEDIATE", "SERIALIZABLE"}
 MAX_KNOWN_STREAMED_QUERIES = 256
 MAX_CACHED_QUERIES = 256
 ALREADY_ABORTED_REASON = "an earlier error or interruption ended it"
+LOST_QUERY_MESSAGE = "the query lost its snapshot repeatedly, in failovers or after too many writes. Run it again"
 PROBE_STATEMENT = sql_pb2.Statement(sql="SELECT 1")
 
 
@@ -71,7 +72,7 @@ class DriverSession:
         self.closed = False
         self.servers = servers
         self.app_functions: Any = None  # registry of Python functions; embedded sessions only
-        self.function_guard = FunctionGuard(partial(_query_committed, settings, servers))
+        self.functions = ConnectionFunctions(partial(_query_committed, settings, servers))
         self.trace: Callable[[str], Any] = _no_trace  # is called with each statement
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
         self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
@@ -141,6 +142,18 @@ class DriverSession:
             await admin.create_database(self.servers, self.settings.database, if_absent=True)
             await self._probe_database(self.consistency)
 
+    async def execute_with_functions(
+        self, sql: str, values: ParameterValues, consistency: str | None = None
+    ) -> ResultSet:
+        """Like ``execute``, but with the connection's Python functions, authorizer and limits."""
+        self._check_open()
+        if not self.functions.authorize_emulated(sql):
+            return ResultSet()
+        parameters: Any = values
+        if isinstance(parameters, Iterator):
+            parameters = list(parameters)  # the statement may be sent twice
+        return await self.functions.run(sql, lambda: self.execute(sql, parameters, consistency))
+
     async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
         if self._commit_failure is not None and sqltext.statement_verb(sql) not in {"COMMIT", "END"}:
@@ -150,7 +163,7 @@ class DriverSession:
             await self.await_aborting_on_interrupt(self.temporary_tables.keep_alive())
             needs_leader = self.uses_temporary(sql)
         cached = self._query_cache.get(sql)
-        if cached is not None and not needs_leader and self._reads_outside_transaction():
+        if cached is not None and not (needs_leader or self.functions.is_active) and self._reads_outside_transaction():
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             try:
                 return await self._run_cached_query(cached, sql, values, level)
@@ -176,7 +189,8 @@ class DriverSession:
         if reads and not needs_leader and self._reads_outside_transaction():
             self.trace(sql)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
-            return await self._query(statement, level)
+            query = self._query_with_callbacks if self.functions.is_active else self._query
+            return await query(statement, level)
         if reads and not needs_leader and self._deferred is not None:
             self.trace(sql)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
@@ -217,8 +231,36 @@ class DriverSession:
     ) -> ResultSet:
         """Run a query in a transaction that has not written yet: on its snapshot, or else on the leader."""
         with suppress(SnapshotUnsupported):
-            return await deferred.read(statement, self.session_state.state, level)
+            calls = await self.functions.new_evaluator() if self.functions.is_active else None
+            return await deferred.read(statement, self.session_state.state, level, calls)
         return to_result_set(await self._in_transaction([statement]), "SELECT")
+
+    async def _query_with_callbacks(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
+        """Run a query outside a transaction on a snapshot of its own, whose stream carries the callbacks."""
+        for left in reversed(range(MAX_REPLAYS)):
+            snapshot = DeferredTransaction(self.servers, self.settings.database)
+            try:
+                calls = await self.functions.new_evaluator()
+                return await snapshot.read(statement, self.session_state.state, level, calls)
+            except SnapshotUnsupported:
+                break
+            except exceptions.TransactionLost:
+                if not left:
+                    raise exceptions.OperationalError(LOST_QUERY_MESSAGE) from None
+            finally:
+                snapshot.close()
+                if (
+                    level.level == sql_pb2.LINEARIZABLE
+                    and self.isolation_level == "SERIALIZABLE"
+                    and not self.autocommit
+                ):
+                    self._reads.update(snapshot.reads)
+        reads, self._reads = self._reads, ReadSet()
+        try:
+            (result,) = await self._run_in_hidden_transaction([statement])
+        finally:
+            self._reads = reads
+        return to_result_set(result, "SELECT")
 
     async def await_aborting_on_interrupt(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
@@ -253,7 +295,11 @@ class DriverSession:
         chunks = list(_chunk_parameters(sql, runs))
         if not chunks:
             return ResultSet(rowcount=0)
-        rows = to_result_set(await self.await_aborting_on_interrupt(self._run(verb, chunks)), verb)
+
+        def run() -> Awaitable[sql_pb2.Result]:
+            return self.await_aborting_on_interrupt(self._run(verb, chunks))
+
+        rows = to_result_set(await (self.functions.run(sql, run) if self.functions.is_needed else run()), verb)
         rows.last_insert_rowid = None
         return rows
 
@@ -642,9 +688,16 @@ class DriverSession:
         total = sql_pb2.Result()
         try:
             for chunk in chunks:
-                request = Request(execute=chunk, connection=self.session_state.take_state_if_pragma_changed())
-                request.uses_temporary = self.uses_temporary(chunk.sql)
-                result = await self._request(request)
+                state, uses_temporary = (
+                    self.session_state.take_state_if_pragma_changed(),
+                    self.uses_temporary(chunk.sql),
+                )
+                if self.functions.is_active or self.has_callbacks or (uses_temporary and self.functions.is_needed):
+                    result = await self._request_with_callbacks(chunk, state, uses_temporary=uses_temporary)
+                else:
+                    result = await self._request(
+                        Request(execute=chunk, connection=state, uses_temporary=uses_temporary)
+                    )
                 if len(chunks) == 1:
                     return result
                 if not total.columns:
@@ -660,6 +713,28 @@ class DriverSession:
             self._forget_ended()
             raise
         return total
+
+    @property
+    def has_callbacks(self) -> bool:
+        """Whether the leader's connection may have this client's functions, which any statement can then reach."""
+        if not self.functions.were_sent:
+            return False
+        return self.may_have_temporary_objects or (self._transaction is not None and self._transaction.has_callbacks)
+
+    async def _request_with_callbacks(
+        self, statement: sql_pb2.Statement, state: sql_pb2.Connection | None, *, uses_temporary: bool
+    ) -> sql_pb2.Result:
+        """Run a statement like ``_request``, and serve its calls of this connection's functions."""
+        calls = await self.functions.new_evaluator()
+        request = calls.request(statement, state)
+        while True:
+            request.uses_temporary = uses_temporary
+            result = await self._request(request)
+            assert self._transaction is not None, "a request leaves its transaction in place"
+            if self._transaction.function_calls is None:
+                return result
+            request = Request(function_result=calls.evaluate(self._transaction.function_calls))
+            self._check_open()  # the function may have closed the connection
 
     async def _request(self, request: Request) -> sql_pb2.Result:
         """Send a request in the open transaction and return its result.
@@ -693,9 +768,9 @@ class DriverSession:
             self._transaction = None
 
     async def _commit_in_one_request(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
-        """Run statements as one transaction: in one request, unless they need temporary objects."""
-        if any(self.uses_temporary(part.sql) for part in parts):
-            return await self._run_with_temporary_objects(parts)
+        """Run statements as one transaction: in one request, unless they need temporary objects or callbacks."""
+        if self.functions.is_active or any(self.uses_temporary(part.sql) for part in parts):
+            return await self._run_in_hidden_transaction(parts)
 
         async def write(key: str) -> Any:
             request = sql_pb2.ExecuteRequest(
@@ -718,7 +793,7 @@ class DriverSession:
             self.session_state.record_own_version_advance(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
 
-    async def _run_with_temporary_objects(self, parts: Sequence[sql_pb2.Statement]) -> list[sql_pb2.Result]:
+    async def _run_in_hidden_transaction(self, parts: Sequence[sql_pb2.Statement]) -> list[sql_pb2.Result]:
         """Run statements in an interactive transaction of their own, which the trace callback does not see."""
         trace, self.trace = self.trace, _no_trace
         try:

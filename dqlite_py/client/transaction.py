@@ -23,14 +23,44 @@ Request = sql_pb2.TransactRequest
 
 # Limits of the history for a replay. A larger transaction is lost when its leader changes.
 MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
+_CALLBACK_STEP_BYTES = 256  # the result of a function counts as this many more bytes, but not as a request
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open. The driver matches
 # this text and never shows it.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 TEMPORARY_LOST_MESSAGE = "the temporary tables of this connection were lost"  # servers use the same words
+CALLBACKS_UNSUPPORTED_MESSAGE = (
+    "the statement needs a Python function, a collation, an authorizer or a limit of this connection, but the "
+    "server runs an older version, which cannot call them: upgrade it"
+)
 # A function that calls its argument with a new idempotency key.
 WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
+
+
+class ReplayHistory:
+    """The requests of a transaction, each with the response that a replay must get for it.
+
+    The calls of Python functions and their results are steps too, so a replay calls no function again.
+    """
+
+    def __init__(self) -> None:
+        self.steps: list[tuple[Request, Any]] = []
+        self._requests = self._size_bytes = 0
+
+    def record(self, request: Request, response: Any) -> bool:
+        """Record a request. Return False, and forget everything, if the history has become too large."""
+        steps = _replay_steps(request, response)
+        self.steps += steps
+        self._size_bytes += request.ByteSize() + response.ByteSize()
+        if request.HasField("function_result"):
+            self._size_bytes += _CALLBACK_STEP_BYTES
+        else:
+            self._requests += len(steps)
+        if self._size_bytes > MAX_REPLAY_BYTES or self._requests > MAX_REPLAY_REQUESTS:
+            self.steps.clear()
+            return False
+        return True
 
 
 class ReadSet:
@@ -51,6 +81,10 @@ class ReadSet:
         names = response.tables.names if response.HasField("tables") else ("",)
         for name in names:
             self._versions.setdefault(name, response.version)
+
+    def update(self, other: ReadSet) -> None:
+        """Record the reads of ``other``, which are the later ones."""
+        self._versions = other._versions | self._versions
 
     def __bool__(self) -> bool:
         return bool(self._versions)
@@ -107,14 +141,15 @@ class ClientTransaction:
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
         self.temporary_objects: sql_pb2.TemporaryObjects | None = None  # as last reported by the leader
         self._ignores_temporary = False  # the connection has temporary objects, and the leader is older
+        self.function_calls: sql_pb2.FunctionCalls | None = None  # that the latest statement is waiting for
+        self.has_callbacks = False  # the leader has installed them, so every further statement needs them
         self._sends_batches = True
         self._commit_status = ""  # the gRPC status of a failed commit
         self._servers = servers
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE_NUMBER  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
-        self._history: list[tuple[Request, Any]] = []
-        self._history_bytes = 0
+        self._history = ReplayHistory()
         self._replay_target: ClientTransaction | None = None  # an open transaction to replay in
 
     @classmethod
@@ -160,7 +195,7 @@ class ClientTransaction:
             raise
 
     async def _replay_in(self, replayed: ClientTransaction) -> bool:
-        for request, response in self._history:
+        for request, response in self._history.steps:
             await replayed.send(request)
             try:
                 is_same = are_equivalent(await replayed.receive_response(), response)
@@ -219,7 +254,10 @@ class ClientTransaction:
         Raises TransactionLost or the statement's own error. After the latter, ``is_open`` shows
         whether the transaction continues.
         """
+        needs_callbacks = self._pending is not None and self._pending.HasField("execute_with_callbacks")
         response = await self.receive_response()
+        if response.error.message == UNKNOWN_REQUEST_MESSAGE and needs_callbacks:
+            raise exceptions.generic_sqlite_error(CALLBACKS_UNSUPPORTED_MESSAGE)
         if response.error.message == UNKNOWN_REQUEST_MESSAGE and self._sends_batches and self.is_open:
             self._sends_batches = False
         elif response.HasField("error"):
@@ -258,6 +296,7 @@ class ClientTransaction:
             )
         if response.HasField("temporary_objects"):
             self.temporary_objects = response.temporary_objects
+        self.function_calls = response.function_calls if response.HasField("function_calls") else None
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
         self.record(request, response)
@@ -265,12 +304,9 @@ class ClientTransaction:
 
     def record(self, request: Request, response: Any) -> None:
         """Record a request with the response that a replay must get for it."""
-        if self.is_replayable:
-            self._history.extend(_replay_steps(request, response))
-            self._history_bytes += request.ByteSize() + response.ByteSize()
-            if self._history_bytes > MAX_REPLAY_BYTES or len(self._history) > MAX_REPLAY_REQUESTS:
-                self.is_replayable = False
-                self._history.clear()
+        if request.HasField("execute_with_callbacks") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
+            self.has_callbacks = True
+        self.is_replayable = self.is_replayable and self._history.record(request, response)
 
     async def commit(self, temporary_id: bytes = b"") -> int:
         """Commit the transaction and return the database's new version.
@@ -442,7 +478,8 @@ def _observable(response: Any) -> tuple[Any, ...]:
     rows, columns = list(decode_rows(result)), list(result.columns)
     # Not the error's offset: SQLite reports none if the statement came from the leader's cache.
     error = response.error.code, response.error.message
-    return error, response.open, columns, rows, result.rows_affected, result.last_insert_rowid
+    calls = response.function_calls
+    return error, response.open, columns, rows, result.rows_affected, result.last_insert_rowid, calls
 
 
 async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:

@@ -198,10 +198,11 @@ def decode_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tup
         return msgpack.unpackb(message.packed_rows, use_list=False)  # type: ignore[no-any-return]
     if isinstance(message, sql_pb2.Result) and message.packed_rows:
         return chain.from_iterable(msgpack.unpackb(rows, use_list=False) for rows in message.packed_rows)
-    return map(_decode_row, message.rows)
+    return map(decode_row, message.rows)
 
 
-def _decode_row(row: sql_pb2.Row) -> tuple[Any, ...]:
+def decode_row(row: sql_pb2.Row) -> tuple[Any, ...]:
+    """Decode one row that is not packed."""
     return tuple(
         [getattr(value, kind) if (kind := value.WhichOneof("kind")) is not None else None for value in row.values]
     )

@@ -52,7 +52,7 @@ class InProcessSession(DriverSession):
         self._member = member
         self._read = member.databases.read_on_caller_thread
         self.app_functions = AppFunctions()
-        self.function_guard.allows_built_ins = True
+        self.functions.allows_built_ins = True
 
     async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one SQL statement and return its result.
@@ -122,7 +122,7 @@ class InProcessSession(DriverSession):
     def _can_read_directly(self, sql: str, level: str) -> bool:
         if self.closed or self.in_transaction or self._commit_failure or self._member.is_in_forked_child:
             return False
-        if self.temporary_tables.hold_id and self.uses_temporary(sql):
+        if self.functions.is_active or (self.temporary_tables.hold_id and self.uses_temporary(sql)):
             return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":

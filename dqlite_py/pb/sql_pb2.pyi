@@ -507,6 +507,8 @@ class QueryRequest(_message.Message):
     CONNECTION_FIELD_NUMBER: _builtins.int
     PACKS_ROWS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    CALLBACKS_FIELD_NUMBER: _builtins.int
+    FUNCTION_RESULT_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     consistency: Global___Consistency.ValueType
     max_staleness_ms: _builtins.int
@@ -523,6 +525,14 @@ class QueryRequest(_message.Message):
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]:
         """Only for Read: further statements to run on the same state of the database."""
 
+    @_builtins.property
+    def callbacks(self) -> Global___Callbacks:
+        """Only for Snapshot: the statement may call back into the client. See `FunctionCalls`."""
+
+    @_builtins.property
+    def function_result(self) -> Global___FunctionResult:
+        """Only for Snapshot, in place of a statement: the result of the previous response's calls."""
+
     def __init__(
         self,
         *,
@@ -535,10 +545,12 @@ class QueryRequest(_message.Message):
         connection: Global___Connection | None = ...,
         packs_rows: _builtins.bool = ...,
         more: _abc.Iterable[Global___Statement] | None = ...,
+        callbacks: Global___Callbacks | None = ...,
+        function_result: Global___FunctionResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "statement", b"statement"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "function_result", b"function_result", "statement", b"statement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "consistency", b"consistency", "database", b"database", "max_rows", b"max_rows", "max_staleness_ms", b"max_staleness_ms", "more", b"more", "packs_rows", b"packs_rows", "statement", b"statement", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "consistency", b"consistency", "database", b"database", "function_result", b"function_result", "max_rows", b"max_rows", "max_staleness_ms", b"max_staleness_ms", "more", b"more", "packs_rows", b"packs_rows", "statement", b"statement", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -557,6 +569,7 @@ class QueryResponse(_message.Message):
     TABLES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """In the first response only: the version of the database that was read."""
     packed_rows: _builtins.bytes
@@ -585,6 +598,10 @@ class QueryResponse(_message.Message):
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryResponse]:
         """Only for Read: the results of the request's `more`, in the same order."""
 
+    @_builtins.property
+    def function_calls(self) -> Global___FunctionCalls:
+        """Only for Snapshot: the query is waiting for these calls. All of its calls precede its first row."""
+
     def __init__(
         self,
         *,
@@ -597,14 +614,221 @@ class QueryResponse(_message.Message):
         tables: Global___Tables | None = ...,
         more: _abc.Iterable[Global___QueryResponse] | None = ...,
         done: _builtins.bool = ...,
+        function_calls: Global___FunctionCalls | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "tables", b"tables"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "tables", b"tables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "more", b"more", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "more", b"more", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueryResponse: _TypeAlias = QueryResponse  # noqa: Y015
+
+@_typing.final
+class Callbacks(_message.Message):
+    """The parts of a client's connection that a server must install for one statement."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LimitsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    FUNCTIONS_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def functions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Function]: ...
+    @_builtins.property
+    def limits(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Lower values for SQLite's run-time limits, by the number of the category."""
+
+    def __init__(
+        self,
+        *,
+        functions: _abc.Iterable[Global___Function] | None = ...,
+        limits: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["functions", b"functions", "limits", b"limits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Callbacks: _TypeAlias = Callbacks  # noqa: Y015
+
+@_typing.final
+class Function(_message.Message):
+    """A function, collation or authorizer that runs in the client."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Function._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        SCALAR: Function._Kind.ValueType  # 0
+        AGGREGATE: Function._Kind.ValueType  # 1
+        WINDOW: Function._Kind.ValueType  # 2
+        COLLATION: Function._Kind.ValueType  # 3
+        AUTHORIZER: Function._Kind.ValueType  # 4
+        """As in sqlite3_set_authorizer. It can only restrict what the server allows."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    SCALAR: Function.Kind.ValueType  # 0
+    AGGREGATE: Function.Kind.ValueType  # 1
+    WINDOW: Function.Kind.ValueType  # 2
+    COLLATION: Function.Kind.ValueType  # 3
+    AUTHORIZER: Function.Kind.ValueType  # 4
+    """As in sqlite3_set_authorizer. It can only restrict what the server allows."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ARGUMENT_COUNT_FIELD_NUMBER: _builtins.int
+    DETERMINISTIC_FIELD_NUMBER: _builtins.int
+    kind: Global___Function.Kind.ValueType
+    name: _builtins.str
+    argument_count: _builtins.int
+    """-1 means any number."""
+    deterministic: _builtins.bool
+    """The server may reuse a result for the same arguments, and an index may use the function."""
+    def __init__(
+        self,
+        *,
+        kind: Global___Function.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+        argument_count: _builtins.int = ...,
+        deterministic: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument_count", b"argument_count", "deterministic", b"deterministic", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Function: _TypeAlias = Function  # noqa: Y015
+
+@_typing.final
+class FunctionCalls(_message.Message):
+    """Calls that a running statement needs. The client runs them in order, and sends a FunctionResult as
+    its next request. The response to that has further calls, or the statement's result. The statement
+    fails if the client takes more than 10 s for one request, or 300 s for all.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___FunctionCall]: ...
+    def __init__(
+        self,
+        *,
+        calls: _abc.Iterable[Global___FunctionCall] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FunctionCalls: _TypeAlias = FunctionCalls  # noqa: Y015
+
+@_typing.final
+class FunctionCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Method:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _MethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[FunctionCall._Method.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        CALL: FunctionCall._Method.ValueType  # 0
+        """A scalar function, an authorizer, or a collation, which returns an integer below, at or above 0."""
+        STEP: FunctionCall._Method.ValueType  # 1
+        """The methods of aggregates and window functions. STEP and INVERSE return nothing."""
+        INVERSE: FunctionCall._Method.ValueType  # 2
+        VALUE: FunctionCall._Method.ValueType  # 3
+        FINALIZE: FunctionCall._Method.ValueType  # 4
+
+    class Method(_Method, metaclass=_MethodEnumTypeWrapper): ...
+    CALL: FunctionCall.Method.ValueType  # 0
+    """A scalar function, an authorizer, or a collation, which returns an integer below, at or above 0."""
+    STEP: FunctionCall.Method.ValueType  # 1
+    """The methods of aggregates and window functions. STEP and INVERSE return nothing."""
+    INVERSE: FunctionCall.Method.ValueType  # 2
+    VALUE: FunctionCall.Method.ValueType  # 3
+    FINALIZE: FunctionCall.Method.ValueType  # 4
+
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    function: _builtins.int
+    """The index in the statement's `functions`."""
+    method: Global___FunctionCall.Method.ValueType
+    instance: _builtins.int
+    """Identifies the state of one aggregate within the statement."""
+    @_builtins.property
+    def arguments(self) -> Global___Row: ...
+    def __init__(
+        self,
+        *,
+        function: _builtins.int = ...,
+        method: Global___FunctionCall.Method.ValueType = ...,
+        instance: _builtins.int = ...,
+        arguments: Global___Row | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "function", b"function", "instance", b"instance", "method", b"method"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FunctionCall: _TypeAlias = FunctionCall  # noqa: Y015
+
+@_typing.final
+class FunctionResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    failed: _builtins.bool
+    """A call has failed, so the statement must fail."""
+    @_builtins.property
+    def value(self) -> Global___Value:
+        """The result of the last call."""
+
+    def __init__(
+        self,
+        *,
+        value: Global___Value | None = ...,
+        failed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FunctionResult: _TypeAlias = FunctionResult  # noqa: Y015
 
 @_typing.final
 class Tables(_message.Message):
@@ -752,6 +976,32 @@ class TransactRequest(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class ExecuteWithCallbacks(_message.Message):
+        """Like `execute`, but the statement may call back into the client; see `FunctionCalls`. It needs the
+        permission to read. Send all later statements of the transaction in this form too.
+        """
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        STATEMENT_FIELD_NUMBER: _builtins.int
+        CALLBACKS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def statement(self) -> Global___Statement: ...
+        @_builtins.property
+        def callbacks(self) -> Global___Callbacks: ...
+        def __init__(
+            self,
+            *,
+            statement: Global___Statement | None = ...,
+            callbacks: Global___Callbacks | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "statement", b"statement"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "statement", b"statement"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class WriteBlob(_message.Message):
         """Overwrites part of an existing blob, such as one created by zeroblob(N)."""
 
@@ -788,6 +1038,8 @@ class TransactRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     WRITE_BLOB_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
+    EXECUTE_WITH_CALLBACKS_FIELD_NUMBER: _builtins.int
+    FUNCTION_RESULT_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     USES_TEMPORARY_FIELD_NUMBER: _builtins.int
@@ -810,6 +1062,12 @@ class TransactRequest(_message.Message):
     @_builtins.property
     def batch(self) -> Global___TransactRequest.Batch: ...
     @_builtins.property
+    def execute_with_callbacks(self) -> Global___TransactRequest.ExecuteWithCallbacks:
+        """An older leader responds to these two as it does to `batch`."""
+
+    @_builtins.property
+    def function_result(self) -> Global___FunctionResult: ...
+    @_builtins.property
     def connection(self) -> Global___Connection:
         """The client's connection state, if its PRAGMAs have changed since the transaction began."""
 
@@ -822,15 +1080,17 @@ class TransactRequest(_message.Message):
         rollback: Global___TransactRequest.Rollback | None = ...,
         write_blob: Global___TransactRequest.WriteBlob | None = ...,
         batch: Global___TransactRequest.Batch | None = ...,
+        execute_with_callbacks: Global___TransactRequest.ExecuteWithCallbacks | None = ...,
+        function_result: Global___FunctionResult | None = ...,
         connection: Global___Connection | None = ...,
         sequence: _builtins.int = ...,
         uses_temporary: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch", "execute_with_callbacks", "function_result"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -849,6 +1109,7 @@ class TransactResponse(_message.Message):
     READS_HOLD_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
     TEMPORARY_OBJECTS_FIELD_NUMBER: _builtins.int
     SUPPORTS_TEMPORARY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
@@ -874,6 +1135,10 @@ class TransactResponse(_message.Message):
         """After `batch`: one for each statement that succeeded. `error` belongs to the statement after them."""
 
     @_builtins.property
+    def function_calls(self) -> Global___FunctionCalls:
+        """The statement is waiting for these calls. Any next request but `function_result` ends the transaction."""
+
+    @_builtins.property
     def temporary_objects(self) -> Global___TemporaryObjects:
         """All temporary objects that the transaction now sees, if they may have changed."""
 
@@ -887,12 +1152,13 @@ class TransactResponse(_message.Message):
         reads_hold: _builtins.bool = ...,
         sequence: _builtins.int = ...,
         results: _abc.Iterable[Global___Result] | None = ...,
+        function_calls: Global___FunctionCalls | None = ...,
         temporary_objects: Global___TemporaryObjects | None = ...,
         supports_temporary: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result", "temporary_objects", b"temporary_objects"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "result", b"result", "temporary_objects", b"temporary_objects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_objects", b"temporary_objects", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_objects", b"temporary_objects", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

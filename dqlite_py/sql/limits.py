@@ -39,6 +39,12 @@ class SqlTimeLimits:
     transaction_idle_s: float = 10.0
     """The longest pause between two requests of a transaction, enforced while other writers wait."""
 
+    function_call_s: float = 10.0
+    """How long a statement waits for one result of a function in its client."""
+
+    function_calls_s: float = 300.0
+    """How long a statement waits for such results in total."""
+
 
 def busy_timeout_s(connection: pb.Connection) -> float:
     """Return how long a client's request may wait for another writer; infinite if it sets no limit."""

@@ -16,11 +16,16 @@ from dqlite_py.errors import NotCapable, SnapshotLost
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.user_databases import StreamingQuery, UserDatabases
+from dqlite_py.sql import values
 from dqlite_py.sql.access import require_read_permission
 from dqlite_py.sql.admission import SqlAdmission
+from dqlite_py.sql.callbacks import CallingStatement
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sql.limits import SqlTimeLimits
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
+from dqlite_py.sqlite.readers import current_cancellation
+from dqlite_py.sqlite.user.statements import StatementError
 
 
 class ReadTransaction:
@@ -36,7 +41,9 @@ class ReadTransaction:
         admission: SqlAdmission,
         new_stream: Callable[[pb.QueryRequest, Caller | None], ResultStream],
         wait_for_consistency: Callable[[pb.QueryRequest], Awaitable[None]],
+        limits: SqlTimeLimits,
     ) -> None:
+        self._limits = limits
         self._databases = databases
         self._auth_cache = auth_cache
         self._admission = admission
@@ -45,6 +52,7 @@ class ReadTransaction:
         self._snapshot: ReadSnapshot | None = None
         self._database, self._version = "", 0
         self._resources = ExitStack()
+        self._calling: tuple[CallingStatement[None], ResultStream] | None = None  # waits for the client
 
     async def query(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
         """Run a query on the snapshot, and return a stream that the caller must close.
@@ -54,7 +62,21 @@ class ReadTransaction:
         Raises NotCapable if only a transaction on the leader can run the query, TooManyRequests if
         the tenant has too many snapshots, SnapshotLost, or the errors of ``SqlService.query``. The
         stream can raise SnapshotLost too.
+
+        If the query needs a function of the client, the stream has only those calls, and the next
+        request continues the query.
         """
+        if request.HasField("function_result"):
+            require_read_permission(await self._auth_cache.committed_state(), caller, self._database)
+            if self._calling is None or not self._calling[0].resume(request.function_result):
+                raise SnapshotLost
+            return await self._calls_or_rows(request, caller)
+        self._stop_calling()
+        if request.HasField("callbacks"):
+            calling, stream = CallingStatement[None](request.callbacks, self._limits), self._new_stream(request, caller)
+            self._calling = calling, stream
+            calling.start(self._start(request, caller, stream, calling))
+            return await self._calls_or_rows(request, caller)
         stream = self._new_stream(request, caller)
         try:
             await self._start(request, caller, stream)
@@ -63,14 +85,45 @@ class ReadTransaction:
             raise
         return stream
 
-    async def _start(self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream) -> None:
+    async def _calls_or_rows(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
+        """Wait until the query with callbacks needs its client or has ended, and return what to send."""
+        assert self._calling is not None
+        calling, rows = self._calling
+        if (calls := await calling.next_calls()) is not None:
+            stream = self._new_stream(request, caller)
+            stream.set_leader_response(pb.QueryResponse(function_calls=calls, version=self._version))
+            return stream
+        try:
+            calling.outcome()
+        except StatementError as error:
+            rows.set_leader_response(pb.QueryResponse(error=values.encode_error(error), version=self._version))
+        self._calling = None
+        return rows
+
+    def _stop_calling(self) -> None:
+        """Stop the query that is waiting for its client, if there is one."""
+        if self._calling is not None:
+            (calling, stream), self._calling = self._calling, None
+            calling.cancel()
+            stream.close()
+
+    async def _start(
+        self,
+        request: pb.QueryRequest,
+        caller: Caller | None,
+        stream: ResultStream,
+        calling: CallingStatement[None] | None = None,
+    ) -> None:
         snapshot = self._snapshot or await self._take_snapshot(request, caller)
         if request.database != self._database:
             raise SnapshotLost
         require_read_permission(await self._auth_cache.committed_state(), caller, self._database)
 
         def run(session: SqlConnection, flow: StreamingQuery) -> None:
-            snapshot.run(session, partial(stream.run_query, flow=flow))
+            if calling is None:
+                snapshot.run(session, partial(stream.run_query, flow=flow))
+            else:
+                snapshot.run(session, partial(_run_with_callbacks, calling, stream), is_single_use=True)
 
         stream.version = self._version
         await stream.start(self._databases.stream(self._database, run))
@@ -92,4 +145,14 @@ class ReadTransaction:
 
     def close(self) -> None:
         """Release the snapshot. Further calls do nothing."""
+        self._stop_calling()
         self._resources.close()
+
+
+def _run_with_callbacks(calling: CallingStatement[None], stream: ResultStream, connection: object) -> None:
+    """(on a reader thread) Run a query to its end before any row is sent, so that no call follows a row."""
+    if calling.has_called:
+        raise SnapshotLost  # the read was interrupted, and only the client can repeat it without repeating calls
+    current_cancellation().is_protected = True
+    with calling.installed_on(connection):
+        stream.run_query(connection)

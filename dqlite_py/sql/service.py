@@ -326,8 +326,8 @@ class SqlService:
 
     def create_read_transaction(self) -> ReadTransaction:
         """Return a client's new read transaction on this member. The caller must close it."""
-        databases, new_stream = self._replica.databases, self._new_result_stream
-        return ReadTransaction(databases, self._auth_cache, self.admission, new_stream, self._wait_for_consistency)
+        databases, new_stream, wait = self._replica.databases, self._new_result_stream, self._wait_for_consistency
+        return ReadTransaction(databases, self._auth_cache, self.admission, new_stream, wait, self._limits)
 
     def query_unary(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
         """Run a short query and return its result in one response.

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import msgpack
 
@@ -32,6 +33,7 @@ from dqlite_py.sql.access import (
     unpack_caller,
 )
 from dqlite_py.sql.admission import tenant_of
+from dqlite_py.sql.callbacks import UNEXPECTED_RESULT_ERROR, CallingStatement
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
@@ -46,9 +48,11 @@ from dqlite_py.sql.machine import (
 )
 from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporaries
 from dqlite_py.sql.writer_shares import WriterFairness
+from dqlite_py.sqlite.user.client_functions import guarded
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import (
     SQLITE_ABORT_ROLLBACK,
+    SQLITE_AUTH,
     SQLITE_INTERNAL,
     SQLITE_MISUSE,
     SQLITE_TOOBIG,
@@ -57,11 +61,17 @@ from dqlite_py.sqlite.user.statements import (
 )
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
 
+T = TypeVar("T")
+
 TRANSACTION_BEGIN_CALL: Final = "sql.begin"
 TRANSACTION_STEP_CALL: Final = "sql.step"
 MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result; Python needs several times as much
 REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
+_CALLBACK_REQUESTS: Final = ("execute_with_callbacks", "function_result")
+_CALLBACKS_NEED_READ: Final = whole_request_error(
+    SQLITE_AUTH, "a client's function would see stored values, but this user has no read permission on the database"
+)
 
 
 @dataclass(slots=True)
@@ -82,6 +92,7 @@ class _OpenTransaction:
     user: str = ""  # the owner of the idempotency record
     has_written: bool = False
     tables: TableSet = NO_TABLES  # the tables that may have changed
+    calling: CallingStatement[pb.TransactResponse] | None = None  # the statement that waits for the client
 
     def take_connection_state(self, request: pb.TransactRequest) -> ConnectionState | None:
         """Return the client's pragmas and change counters if they must be applied before this
@@ -206,6 +217,8 @@ class LeaderTransactions:
     def _forget(self, transaction_id: bytes) -> None:
         if (transaction := self._open.pop(transaction_id, None)) is not None:
             transaction.grant.close()
+            if transaction.calling is not None:
+                transaction.calling.close()
 
     async def _serve_begin(self, payload: bytes) -> bytes:
         """Handle a forwarded request to begin a transaction.
@@ -317,6 +330,10 @@ class LeaderTransactions:
             self._abandon(transaction_id)
             self._forget(transaction_id)
             response = pb.TransactResponse()
+        elif transaction.calling is not None and not request.HasField("function_result"):
+            self._abandon(transaction_id)
+            self._forget(transaction_id)
+            response = rolled_back_response("its statement was waiting for the result of a function", SQLITE_MISUSE)
         elif request.WhichOneof("request") == "commit":
             # These checks raise before any effect, so the commit may be retried.
             require_write_permission(
@@ -327,7 +344,8 @@ class LeaderTransactions:
             response = await self._commit(transaction, request.commit.temporary_id)
         else:
             transaction.grant.raise_if_revoked()
-            response = await self._run(transaction, request)
+            run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
+            response = await run(transaction, request)
             if (objects := transaction.temporaries.changed_objects) is not None:
                 response.temporary_objects.CopyFrom(objects)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
@@ -337,6 +355,40 @@ class LeaderTransactions:
                     response = rolled_back_response()
             transaction.grant.raise_if_revoked()
         return encode_write_reply(self._replica, response)
+
+    async def _run_with_callbacks(
+        self, transaction: _OpenTransaction, request: pb.TransactRequest
+    ) -> pb.TransactResponse:
+        """Start or resume a statement that may call its client. Return its next calls, or its result."""
+        if not transaction.may_read:
+            return pb.TransactResponse(error=values.encode_error(_CALLBACKS_NEED_READ), open=True)
+        calling = transaction.calling
+        if request.HasField("execute_with_callbacks"):
+            try:
+                await transaction.writer.wait_until_confirmed()  # the arguments of a call are rows too
+            except TransactionEnded:
+                return rolled_back_response()
+            calling = transaction.calling = CallingStatement(request.execute_with_callbacks.callbacks, self._limits)
+            calling.start(self._run_until_timeout(transaction, request, calling))
+        elif calling is None or not calling.resume(request.function_result):
+            return pb.TransactResponse(error=values.encode_error(UNEXPECTED_RESULT_ERROR), open=True)
+        if (calls := await calling.next_calls()) is not None:
+            return pb.TransactResponse(function_calls=calls, open=True)
+        transaction.calling = None
+        return calling.outcome()
+
+    async def _run_until_timeout(
+        self, transaction: _OpenTransaction, request: pb.TransactRequest, calling: CallingStatement[pb.TransactResponse]
+    ) -> pb.TransactResponse:
+        """Run a statement with callbacks. If its client is too slow, release the write lock at once."""
+        plain = pb.TransactRequest()
+        plain.CopyFrom(request)
+        plain.execute.CopyFrom(request.execute_with_callbacks.statement)
+        response = await self._run(transaction, plain)
+        if not calling.timeout_reason:
+            return response
+        transaction.writer.roll_back()
+        return rolled_back_response(f"{calling.timeout_reason}. Nothing was committed")
 
     async def _run(self, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.TransactResponse:
         writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
@@ -357,9 +409,8 @@ class LeaderTransactions:
                 transaction.temporaries.end_request(session)
 
         try:
-            return pb.TransactResponse(
-                result=await writer.run(partial(call_with_bugs_as_sql_errors, job)), results=batch, open=True
-            )
+            result = await writer.run(partial(_run_job, transaction, transaction.calling, job))
+            return pb.TransactResponse(result=result, results=batch, open=True)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == SQLITE_INTERNAL or transaction.is_tentative:
@@ -401,7 +452,7 @@ class LeaderTransactions:
 
         try:
             transaction.temporaries.retain(temporary_id)
-            outcome = await transaction.writer.commit(partial(call_with_bugs_as_sql_errors, last))
+            outcome = await transaction.writer.commit(partial(_run_job, transaction, None, last))
         except StatementError as error:
             transaction.writer.roll_back()
             return pb.TransactResponse(error=values.encode_error(error))
@@ -410,6 +461,23 @@ class LeaderTransactions:
         except RequestTooLarge:
             return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
         return pb.TransactResponse(version=outcome.response.version)
+
+
+def _run_job(
+    transaction: _OpenTransaction,
+    calling: CallingStatement[pb.TransactResponse] | None,
+    job: Callable[[SqlConnection], T],
+    session: SqlConnection,
+) -> T:
+    """(on the writer thread) Run a job of a transaction, with the client's callbacks if ``calling`` is given."""
+
+    def run() -> T:
+        if calling is not None:
+            transaction.writer.writer_connections.replace_after_transaction()
+        with guarded(session) if calling is None else calling.installed_on(session):
+            return job(session)
+
+    return call_with_bugs_as_sql_errors(run)
 
 
 async def _find_record(writer: InteractiveTransaction, key: str, user: str) -> tuple[int, bytes] | None:

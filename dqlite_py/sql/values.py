@@ -35,7 +35,7 @@ def decode_parameters(statement: pb.Statement) -> list[Parameters]:
         if not positional and run.named:
             runs.append(_named_values(run))
         else:
-            runs.append(tuple([_value(value) for value in positional]))
+            runs.append(tuple([decode_value(value) for value in positional]))
     return runs
 
 
@@ -47,13 +47,14 @@ def _named_values(run: pb.Parameters) -> dict[str, Value]:
     """
     named = {}
     for count, (name, value) in enumerate(run.named.items(), 1):
-        named[name] = _value(value)
+        named[name] = decode_value(value)
         if not count % _VALUES_PER_SLICE:
             wait_if_slice_expired()
     return named
 
 
-def _value(message: pb.Value) -> Value:
+def decode_value(message: pb.Value) -> Value:
+    """Decode one SQL value."""
     kind = message.WhichOneof("kind")
     value: Value = None if kind is None else getattr(message, kind)
     return value

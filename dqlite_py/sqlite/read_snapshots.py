@@ -55,14 +55,15 @@ class ReadSnapshot:
         self.saved_pages: dict[int, bytes] = {}  # only the checkpoint thread adds pages
         self.is_closed = False
 
-    def run(self, session: object, query: Callable[[apsw.Connection], T]) -> T:
+    def run(self, session: object, query: Callable[[apsw.Connection], T], *, is_single_use: bool = False) -> T:
         """(on a reader thread) Run ``query`` on this snapshot, and return its result.
 
-        ``session`` is the connection of the ordinary read that the thread is running. Raises
+        ``session`` is the connection of the ordinary read that the thread is running. With
+        ``is_single_use``, the connection that ``query`` gets is closed afterwards. Raises
         SnapshotLost if the snapshot is closed, or if its database has been replaced.
         """
         assert isinstance(session, apsw.Connection)
-        return self._snapshots.run(self, session, query)
+        return self._snapshots.run(self, session, query, is_single_use)
 
     def close(self) -> None:
         """Free the snapshot's pages. Its running queries fail with SnapshotLost. Thread-safe."""
@@ -193,7 +194,13 @@ class ReadSnapshots:
         """Stop saving pages for a closed snapshot."""
         self._open.pop(snapshot, None)
 
-    def run(self, snapshot: ReadSnapshot, session: apsw.Connection, query: Callable[[apsw.Connection], T]) -> T:
+    def run(
+        self,
+        snapshot: ReadSnapshot,
+        session: apsw.Connection,
+        query: Callable[[apsw.Connection], T],
+        is_single_use: bool,
+    ) -> T:
         """Implement ``ReadSnapshot.run``."""
         if snapshot.is_closed or session.open_vfs != self._vfs.vfs_name:
             raise SnapshotLost
@@ -204,6 +211,8 @@ class ReadSnapshots:
             return run_in_read_transaction(connection, query)
         finally:
             vfs.file.pages = None
+            if is_single_use:
+                self._disconnect(session)
 
     def _connect(self, session: apsw.Connection, pages: _PageReader) -> tuple[apsw.Connection, _SnapshotVFS]:
         name = f"{self._vfs.vfs_name}-snapshot-{next(self._serials)}"
@@ -227,9 +236,12 @@ class ReadSnapshots:
     def close_connections(self) -> None:
         """Close the snapshot connections; the snapshots stay valid. No read may be running."""
         while self._connections:
-            connection, vfs = self._connections.popitem()[1]
-            connection.close()
-            vfs.unregister()
+            self._disconnect(next(iter(self._connections)))
+
+    def _disconnect(self, session: apsw.Connection) -> None:
+        connection, vfs = self._connections.pop(session)
+        connection.close()
+        vfs.unregister()
 
     def close_snapshots(self) -> None:
         """Close all snapshots, because their database is being closed."""

@@ -617,9 +617,8 @@ def test_unsupported_callbacks_can_be_cleared_but_not_set(driver: Driver, connec
     connection.set_progress_handler(None, 100)
     if driver.kind == "sync":
         for refused, instead in (
-            (lambda: connection.set_authorizer(print), "users and roles"),
-            (lambda: connection.create_collation("Binary", print), "backup"),
-            (lambda: connection.setlimit(1, 2), "servers"),
+            (lambda: connection.create_collation("Binary", print), "another name"),
+            (lambda: connection.setlimit(sqlite3.SQLITE_LIMIT_VDBE_OP, 2), "servers"),
         ):
             with pytest.raises(sqlite3.NotSupportedError, match=instead):
                 refused()

@@ -6,7 +6,7 @@ import math
 import random
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
 from itertools import count
 from typing import Any
@@ -19,6 +19,7 @@ from jepsen.nodes.released import COMMITS
 from tests.kit.processes import Cluster, addresses
 from tests.kit.products import TOKEN
 from tests.kit.released import released_server
+from tests.programs.generator import COMMIT, Step, run_step
 
 pytestmark = pytest.mark.process
 
@@ -37,25 +38,24 @@ INSERT INTO plain VALUES ('Ab', 1);
 INSERT INTO folded VALUES ('a'), ('B');
 INSERT INTO generated VALUES ('Ab');
 """
-# Each statement with the one replaced built-in that changes its result or effect, if any.
-STATEMENTS = {
-    "SELECT a FROM plain": "",
-    "SELECT 'lower(a)', a AS lower FROM plain -- lower(a)": "",
-    "INSERT INTO other VALUES ('x')": "",
-    "SELECT lower(a) FROM plain": "lower",
-    'SELECT "LOWER" (a) FROM plain': "lower",
-    "UPDATE plain SET a = lower(a)": "lower",
-    "SELECT * FROM lowered": "lower",
-    "SELECT * FROM main.'nested view'": "lower",
-    "SELECT b FROM generated": "lower",
-    "INSERT INTO logged VALUES ('Cd')": "lower",
-    "SELECT a FROM plain WHERE a LIKE 'a%'": "like",
-    "SELECT a FROM plain WHERE a REGEXP 'A'": "regexp",
-    "SELECT '[1]' ->> 0": "->>",
-    "SELECT a FROM plain WHERE a = 'ab' COLLATE \"NoCase\"": "nocase",
-    "SELECT a FROM folded ORDER BY a": "nocase",
-    "INSERT INTO child VALUES ('A')": "nocase",
-}
+STATEMENTS = [
+    "SELECT a FROM plain",
+    "SELECT 'lower(a)', a AS lower FROM plain -- lower(a)",
+    "INSERT INTO other VALUES ('x')",
+    "SELECT lower(a) FROM plain",
+    'SELECT "LOWER" (a) FROM plain',
+    "UPDATE plain SET a = lower(a)",
+    "SELECT * FROM lowered",
+    "SELECT * FROM main.'nested view'",
+    "SELECT b FROM generated",
+    "INSERT INTO logged VALUES ('Cd')",
+    "SELECT a FROM plain WHERE a LIKE 'a%'",
+    "SELECT a FROM plain WHERE a REGEXP 'A'",
+    "SELECT '[1]' ->> 0",
+    "SELECT a FROM plain WHERE a = 'ab' COLLATE \"NoCase\"",
+    "SELECT a FROM folded ORDER BY a",
+    "INSERT INTO child VALUES ('A')",
+]
 _NUMBERS = count()
 Opener = Callable[..., Any]
 
@@ -153,72 +153,71 @@ def test_mode_ro_refuses_writes_and_creates_nothing(connect: Opener) -> None:
     assert reader.execute("SELECT * FROM t").fetchall() == [(b"\0",)]
 
 
-def test_only_a_statement_that_calls_a_python_function_fails(connect: Opener) -> None:
-    connection = connect()
-    connection.create_function("seldom", 1, str)
-    connection.create_aggregate("gathered", 1, object)
-    connection.create_window_function("moving", 1, object)
-    connection.create_collation("rarely", lambda one, other: 0)
-    connection.execute("CREATE TABLE seldom(a)")
-    connection.execute("INSERT INTO seldom(a) VALUES (1)")
-    for name, expression in (
-        ("seldom", "seldom(a)"),
-        ("gathered", "gathered(a)"),
-        ("moving", "moving(a) OVER ()"),
-        ("rarely", "a < 'b' COLLATE rarely"),
-    ):
-        with pytest.raises(sqlite3.OperationalError, match=rf"{name}.*backup\(\)"):
-            connection.execute(f"SELECT {expression} FROM seldom")
-    connection.commit()
-    assert connection.execute("SELECT a FROM seldom").fetchall() == [(1,)]
+def register_replacements(connection: Any, names: Iterable[str]) -> None:
+    for name in names:
+        if name == "nocase":
+            connection.create_collation("NOCASE", lambda one, other: (one < other) - (one > other))
+        else:
+            argument_count = {"lower": 1, "regexp": -1}.get(name, 2)
+            connection.create_function(name, argument_count, lambda *values: len(repr(values)), deterministic=True)
 
 
 @pytest.mark.parametrize("connect", ["network"], indirect=True)
 @pytest.mark.parametrize("seed", range(2))
-def test_a_replaced_built_in_never_runs(connect: Opener, seed: int) -> None:
-    chance, connection = random.Random(seed), connect()
-    connection.create_function("lower", 1, str)
+def test_a_replaced_built_in_behaves_as_in_sqlite3(connect: Opener, seed: int) -> None:
+    chance, connection, bystander = random.Random(seed), connect(), connect()
+    replaced = ["regexp", *chance.sample(["lower", "like", "->>", "nocase"], 3)]
+    register_replacements(connection, replaced)
     connection.execute("SELECT 1")
-    connect().executescript(SCHEMA)  # after the connection has first read the schema
-    for _ in range(4):
-        replaced = {"", *chance.sample(["lower", "like", "regexp", "->>", "nocase"], 3)}
-        for name, argument_count in (("lower", 1), ("like", 2), ("regexp", 2), ("->>", 2)):
-            connection.create_function(name, argument_count, print if name in replaced else None)
-        connection.create_collation("NOCASE", print if "nocase" in replaced else None)
-        connection.execute("INSERT INTO other VALUES (0)")
-        for sql, name in STATEMENTS.items():
-            if name and name in replaced:
-                with pytest.raises(sqlite3.OperationalError, match=f" {name}, "):
-                    connection.execute(sql)
-            elif name != "regexp":  # the server may lack it
-                connection.execute(sql).fetchall()
-        connection.rollback()
+    bystander.executescript(SCHEMA)  # after the connection has first read the schema
+    with closing(sqlite3.connect(":memory:")) as model:
+        model.executescript(SCHEMA)
+        register_replacements(model, replaced)
+        for sql in chance.sample(STATEMENTS, len(STATEMENTS)):
+            for step in (Step(sql), Step(chance.choice((COMMIT, "SELECT * FROM plain")))):
+                assert run_step(connection, step) == run_step(model, step), sql
+    connection.commit()
+    built_ins = "SELECT lower('A'), 'a' LIKE 'A', '[1]' ->> 0, 'a' = 'A' COLLATE NOCASE"
+    for begin in ("BEGIN", "BEGIN IMMEDIATE"):
+        bystander.execute(begin)
+        assert bystander.execute(built_ins).fetchall() == [("a", 1, 1, 1)]
+        bystander.rollback()
+
+
+def calls_of_lower(connection: Any) -> list[Callable[[], Any]]:
+    """Replace lower(), and return calls of it through each way to run a statement."""
+    connection.executescript(SCHEMA)
+    assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
+    connection.create_function("lower", 1, str.swapcase)
+    return [
+        lambda: connection.execute("SELECT * FROM lowered"),
+        lambda: connection.executemany("INSERT INTO other VALUES (lower(?))", [("Ab",)]),
+        lambda: connection.executescript("INSERT INTO other VALUES (lower('Ab')); SELECT 1"),
+        lambda: connection.executescript("BEGIN; INSERT INTO other SELECT * FROM lowered; DELETE FROM child; COMMIT"),
+    ]
 
 
 @pytest.mark.parametrize("connect", ["network"], indirect=True)
-def test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(connect: Opener) -> None:
+def test_scripts_batches_and_repeated_queries_run_the_replacement_of_a_built_in(connect: Opener) -> None:
     connection = connect()
-    connection.executescript(SCHEMA)
-    assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
-    connection.create_function("lower", 1, str)
-    for refused in (
-        lambda: connection.execute("SELECT * FROM lowered"),
-        lambda: connection.executemany("INSERT INTO other VALUES (lower(?))", [("A",)]),
-        lambda: connection.executescript("BEGIN; INSERT INTO other VALUES (lower('A')); COMMIT"),
-    ):
-        with pytest.raises(sqlite3.OperationalError, match="lower"):
-            refused()
-    assert connection.execute("SELECT * FROM other").fetchall() == []
+    query, *writes = calls_of_lower(connection)
+    assert query().fetchall() == [("aB",)]
+    for write in writes:
+        write()
+    assert connection.execute("SELECT * FROM other").fetchall() == [("aB",)] * 3
 
 
 def assert_built_ins_run_without_further_requests(connection: Any) -> None:
-    connection.session.function_guard._query = None  # any request of the guard would fail
     connection.create_function("floor", 1, math.floor)
     connection.create_function("lower", 1, str.lower)
     connection.executescript(SCHEMA)
+    connection.session.functions._query = None  # reading the schema would fail
     assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
     connection.execute("INSERT INTO other VALUES (floor(1.5))")
     assert connection.execute("SELECT a, lower('A') FROM other").fetchall() == [(1, "a")]
+    assert not connection.session.functions.were_sent
+    connection.create_function("own", 0, lambda: 7)
+    assert connection.execute("SELECT own(), floor('x')").fetchall() == [(7, None)]
 
 
 @pytest.mark.parametrize("connect", ["embedded"], indirect=True)
@@ -238,9 +237,14 @@ def test_the_sqlite_scheme_falls_back_to_built_ins_as_in_earlier_releases(url: s
 def test_a_released_server_does_not_run_a_replaced_built_in(commit: str) -> None:
     with Cluster(released_server(commit), size=1) as cluster, ExitStack() as stack:
         url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"
-        test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(
-            lambda: stack.enter_context(closing(dqlite_py.connect(url)))
-        )
+        connection = stack.enter_context(closing(dqlite_py.connect(url)))
+        calls = calls_of_lower(connection)
+        connection.create_function("own", 0, int)
+        for call in (*calls, lambda: connection.execute("SELECT own()")):
+            with pytest.raises(sqlite3.OperationalError, match="older version"):
+                call()
+            connection.rollback()
+        assert connection.execute("SELECT * FROM other").fetchall() == []
 
 
 @pytest.mark.parametrize("connect", ["network"], indirect=True)

@@ -198,8 +198,6 @@ def test_a_url_with_the_sqlite_scheme_works(service: FakeSql) -> None:
         connection.execute(text("PRAGMA case_sensitive_like = true;"))  # without effect
         assert connection.scalar(text("SELECT 'ann' LIKE 'A%'")) == 1
         assert connection.scalar(text("SELECT 'case_sensitive_like'")) == "case_sensitive_like"
-        with pytest.raises(OperationalError, match="no such function: double"):
-            connection.execute(text("SELECT double(4)"))
     engine.dispose()
 
     async def same() -> None:

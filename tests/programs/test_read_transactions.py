@@ -177,7 +177,7 @@ def test_a_large_result_streams_beside_later_queries_and_past_the_commit(url, ki
 
 
 def test_reads_that_are_too_large_to_record_are_checked_by_table(pair, monkeypatch):
-    monkeypatch.setattr(deferred, "MAX_REPLAY_BYTES", 0)
+    monkeypatch.setattr("dqlite_py.client.transaction.MAX_REPLAY_BYTES", 0)
     reader, writer = pair
     for sql in ("BEGIN", FIRST):
         reader.execute(sql)

@@ -160,7 +160,7 @@ class SqliteNamedDialect(DqliteDialect):
 
         def configure(dbapi_connection: Any) -> None:
             configure_savepoints(dbapi_connection)
-            dbapi_connection.session.function_guard.allows_built_ins = True
+            dbapi_connection.session.functions.allows_built_ins = True
 
         return configure
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import apsw
 
@@ -187,6 +187,22 @@ _SCHEMAS: Final = {  # schema tables, and their column with the table name
 _ROWIDS: Final = frozenset(("rowid", "_rowid_", "oid"))
 
 
+class ClientHooks(Protocol):
+    """The callbacks and limits that a client has installed on a connection. See ``client_functions``."""
+
+    def authorize(self, *arguments: int | str | None) -> int:
+        """Return the client's verdict on an operation that the server allows."""
+
+    def lower_limits(self) -> None:
+        """Apply the client's limits."""
+
+    def restore_limits(self) -> None:
+        """Lift the client's limits."""
+
+    def check_statement(self) -> None:
+        """Raise apsw.Error if the statement that has just run must be undone."""
+
+
 class Authorizer:
     """The SQLite authorizer of one connection, which decides what users' statements may do.
 
@@ -217,6 +233,7 @@ class Authorizer:
         self.call_count = 0  # authorizer calls for users' statements
         self.allows_savepoints = False  # whether users may create and release savepoints
         self.inline_limits: InlineLimits | None = None  # set on the event loop's connection
+        self.client_functions: ClientHooks | None = None  # set on a connection that has only one client
         self.denial_reason = ""  # why the last statement was denied
         self.sql = ""  # of the running or the last statement
         self.should_stop: Callable[[], bool] = bool  # whether the statement must end
@@ -235,6 +252,8 @@ class Authorizer:
         """Disable authorization after a user's statement has ended."""
         self.enabled, self.should_stop = False, bool
         self.state.use_saved_changes_count()
+        if self.client_functions is not None:
+            self.client_functions.restore_limits()
 
     def final_table_access(self, connection: apsw.Connection) -> TableAccess:
         """Return the tables that the current statement reads and writes.
@@ -340,6 +359,8 @@ class Authorizer:
             self.denial_reason = refusal
             return apsw.SQLITE_DENY
         self.table_access.record(operation, first or "", second or "", source)
+        if self.client_functions is not None:
+            return self.client_functions.authorize(operation, first, second, database, source)
         return apsw.SQLITE_OK
 
     def _denial(self, operation: int, first: str, second: str, database: str | None) -> str:

@@ -27,8 +27,8 @@ _SET_PRODUCT: Final = 1 << 29
 _INLINE_PRODUCT: Final = 1 << 20  # on the event loop, and for Python's str.strip
 _SMALL_CHARACTERS: Final = 1 << 20  # Python holds the GIL for a few milliseconds at most
 _CHUNK_CHARACTERS: Final = 1 << 16
-_ARGUMENTS: Final = {"instr": 2, "replace": 3, "trim": 2, "ltrim": 2, "rtrim": 2, "unhex": 2}
-FUNCTION_NAMES: Final = frozenset(_ARGUMENTS)
+ARGUMENT_COUNTS: Final = {"instr": 2, "replace": 3, "trim": 2, "ltrim": 2, "rtrim": 2, "unhex": 2}
+FUNCTION_NAMES: Final = frozenset(ARGUMENT_COUNTS)
 # The same as for SQLite's own functions.
 FUNCTION_FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
 
@@ -51,7 +51,7 @@ class LinearTimeStringFunctions:
                 "unhex": self._unhex,
             }
             function = special.get(name) or partial(self._trim, name)
-            self._connection.create_scalar_function(name, function, _ARGUMENTS[name], flags=FUNCTION_FLAGS)
+            self._connection.create_scalar_function(name, function, ARGUMENT_COUNTS[name], flags=FUNCTION_FLAGS)
             self.installed |= {name}
 
     def _instr(self, haystack: Any, needle: Any) -> Any:

@@ -53,6 +53,7 @@ Row: TypeAlias = tuple[Value, ...]
 RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
 
 SQLITE_ABORT: Final = apsw.SQLITE_ABORT
+SQLITE_AUTH: Final = apsw.SQLITE_AUTH
 SQLITE_BUSY: Final = apsw.SQLITE_BUSY
 SQLITE_BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
 SQLITE_ERROR: Final = apsw.SQLITE_ERROR
@@ -294,6 +295,8 @@ class StatementRunner:
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()
+            if authorizer.client_functions is not None:
+                authorizer.client_functions.lower_limits()
             rows = cursor.execute(sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
@@ -307,6 +310,8 @@ class StatementRunner:
             if self._execution is not None and self._execution.stop_reason is not None:
                 # Under the lowered length limit, printf() of older SQLites returns NULL silently.
                 raise apsw.InterruptError("interrupted")
+            if authorizer.client_functions is not None:
+                authorizer.client_functions.check_statement()
             if counts and result.may_have_written:
                 self._count(result)
             if self._schema_bytes is not None:
@@ -570,6 +575,8 @@ class StatementRunner:
             if self._authorizer.table_access.changes_schema:
                 self._schema_bytes = self._authorizer.limits.schema_bytes()
             self._authorizer.limits.lower_length_limits(self._authorizer.table_access)
+            if self._authorizer.client_functions is not None:
+                self._authorizer.client_functions.lower_limits()
             # Other statements may change the schema; no other client can.
             if not _COUNTED.match(sql):
                 self._is_schema_fresh = False

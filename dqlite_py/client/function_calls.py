@@ -1,0 +1,167 @@
+"""Running a connection's Python functions for a server, with the conversions and errors of sqlite3."""
+
+from __future__ import annotations
+
+from _sqlite3 import SQLITE_DENY, SQLITE_IGNORE, SQLITE_OK
+from _sqlite3 import Connection as SqliteConnection  # ``dqlite-py run`` replaces the one in sqlite3
+from _sqlite3 import Error as SqliteError
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any, Final, NamedTuple
+
+from dqlite_py.client import exceptions
+from dqlite_py.client.values import INTEGER_MAX, INTEGER_MIN, decode_row
+from dqlite_py.pb import sql_pb2
+
+Call = sql_pb2.FunctionCall
+
+MAX_RESULT_BYTES: Final = 1 << 20  # servers refuse requests above 1.5 MiB by default
+FAILED_MESSAGE: Final = "user-defined function raised exception"  # sqlite3's text, which servers also send
+_METHOD_NAMES: Final = {Call.STEP: "step", Call.INVERSE: "inverse", Call.VALUE: "value", Call.FINALIZE: "finalize"}
+
+
+class Implementation(NamedTuple):
+    """A registration: its description for servers, and its function or class."""
+
+    message: sql_pb2.Function
+    target: Callable[..., Any]
+
+
+class CallEvaluator:
+    """Runs the calls of one statement."""
+
+    def __init__(self, implementations: Sequence[Implementation], limits: Mapping[int, int]) -> None:
+        functions = [implementation.message for implementation in implementations]
+        self._callbacks = sql_pb2.Callbacks(functions=functions, limits=limits)
+        self._implementations = implementations
+        self._aggregates: dict[int, Any] = {}
+        self._windows: set[int] = set()  # the aggregates that are used with OVER
+        self._message = ""  # for an exception in the code that is running
+        self._error: Exception | None = None
+
+    def request(self, statement: sql_pb2.Statement, state: sql_pb2.Connection | None) -> sql_pb2.TransactRequest:
+        """Return the request that starts the statement."""
+        execute = sql_pb2.TransactRequest.ExecuteWithCallbacks(statement=statement, callbacks=self._callbacks)
+        return sql_pb2.TransactRequest(execute_with_callbacks=execute, connection=state)
+
+    def evaluate(self, calls: sql_pb2.FunctionCalls) -> sql_pb2.FunctionResult:
+        """Run the calls in order, and return the result of the last one, or the first failure.
+
+        An exception such as KeyboardInterrupt is not a failure of the function, and propagates.
+        """
+        result = sql_pb2.FunctionResult()
+        for call in calls.calls:
+            implementation = self._implementations[call.function]
+            try:
+                _encode_result(result.value, self._run(implementation, call))
+            except Exception as error:
+                report_callback_error(error, implementation.target)
+                if call.method == Call.FINALIZE and call.instance in self._windows:
+                    continue  # SQLite only releases a window there, and ignores the error
+                self._error = _statement_error(error, self._message)
+                self._error.__cause__ = error
+                return sql_pb2.FunctionResult(failed=True)
+        return result
+
+    def _run(self, implementation: Implementation, call: sql_pb2.FunctionCall) -> object:
+        arguments = decode_row(call.arguments)
+        if call.method != Call.CALL:
+            return self._run_method(implementation.target, call, arguments)
+        if implementation.message.kind == sql_pb2.Function.AUTHORIZER:
+            return run_authorizer(implementation.target, *arguments)
+        if implementation.message.kind != sql_pb2.Function.COLLATION:
+            self._message = FAILED_MESSAGE
+            return implementation.target(*arguments)
+        self._message = "user-defined collation raised exception"
+        order = implementation.target(*arguments)
+        return (order > 0) - (order < 0) if isinstance(order, int) else 0  # sqlite3 treats others as equal
+
+    def _run_method(self, aggregate_class: Callable[..., Any], call: sql_pb2.FunctionCall, arguments: Any) -> object:
+        if call.method in {Call.VALUE, Call.INVERSE}:
+            self._windows.add(call.instance)
+        if call.instance not in self._aggregates:
+            if call.method != Call.STEP:
+                return None  # as in sqlite3, an aggregate without rows is NULL
+            self._message = "user-defined aggregate's '__init__' method raised error"
+            self._aggregates[call.instance] = aggregate_class()
+        aggregate, name = self._aggregates[call.instance], _METHOD_NAMES[call.method]
+        if call.method == Call.FINALIZE:
+            del self._aggregates[call.instance]
+        self._message = f"user-defined aggregate's '{name}' method not defined"
+        method = getattr(aggregate, name)
+        self._message = f"user-defined aggregate's '{name}' method raised error"
+        value = method(*arguments)
+        if call.method == Call.VALUE:
+            self._message = "unable to set result from user-defined aggregate's 'value' method"
+        return value if call.method in {Call.VALUE, Call.FINALIZE} else None
+
+    def raise_if_caused(self, error: exceptions.Error) -> None:
+        """Raise the failure of a function, if ``error`` is the server's report of it."""
+        if self._error is not None and str(error) == FAILED_MESSAGE:
+            raise self._take_error()
+
+    def _take_error(self) -> Exception:
+        error, self._error = self._error, None  # no frame of its traceback may refer to it
+        assert error is not None
+        return error
+
+
+def run_authorizer(authorizer: Callable[..., Any], *arguments: object) -> int:
+    """Return an authorizer's verdict. An exception or an invalid result denies the operation."""
+    try:
+        verdict = authorizer(*arguments)
+    except Exception as error:
+        report_callback_error(error, authorizer)
+        return SQLITE_DENY
+    return int(verdict) if isinstance(verdict, int) and verdict in {SQLITE_OK, SQLITE_IGNORE} else SQLITE_DENY
+
+
+def _encode_result(message: sql_pb2.Value, value: object) -> None:
+    """Encode the result of a function. As in sqlite3, no adapter applies, and any buffer is a blob."""
+    if value is None:
+        message.Clear()
+    elif isinstance(value, int):
+        if not INTEGER_MIN <= value <= INTEGER_MAX:
+            raise OverflowError("Python int too large to convert to SQLite INTEGER")
+        message.integer = int.__int__(value)
+    elif isinstance(value, float):
+        message.real = value
+    else:
+        data = value.encode() if isinstance(value, str) else _to_bytes(value)
+        if len(data) > MAX_RESULT_BYTES:
+            raise OverflowError(f"the result of a user-defined function cannot exceed {MAX_RESULT_BYTES >> 20} MiB")
+        setattr(message, "text" if isinstance(value, str) else "blob", data)
+
+
+def _to_bytes(value: Any) -> bytes:
+    try:
+        view = memoryview(value)
+    except TypeError:
+        raise TypeError(f"a user-defined function cannot return a value of type {type(value).__name__}") from None
+    if not view.c_contiguous:
+        raise BufferError("a user-defined function cannot return a non-contiguous buffer")
+    return view.tobytes()
+
+
+def _statement_error(error: Exception, message: str) -> Exception:
+    """Return the exception that sqlite3 raises for a statement whose function has raised ``error``."""
+    if isinstance(error, MemoryError):
+        return MemoryError()
+    if isinstance(error, OverflowError):
+        return exceptions.DataError("string or blob too big", *exceptions.TOOBIG_CODE_AND_NAME)
+    return exceptions.generic_sqlite_error(message)
+
+
+def report_callback_error(error: Exception, callback: object) -> None:
+    """Pass a callback's exception to ``sys.unraisablehook`` if ``enable_callback_tracebacks`` is on.
+
+    Only sqlite3 knows that setting, so the exception is raised again within one of its callbacks.
+    """
+
+    def fail() -> None:
+        raise error
+
+    fail.__name__ = fail.__qualname__ = getattr(callback, "__name__", "callback")
+    with closing(SqliteConnection(":memory:")) as connection, suppress(SqliteError, MemoryError):
+        connection.create_function("fail", 0, fail)
+        connection.execute("SELECT fail()")

@@ -1,0 +1,373 @@
+"""SQL functions, aggregates and collations that run in the client of the current statement.
+
+SQLite cannot fully remove a function: the name stays allocated, and a built-in that it has replaced
+never returns. A connection on which a client's functions were installed must therefore never serve
+another client. The same applies to a client's authorizer and limits, which are installed with them.
+
+The server's own statements still share the connection. If the client has replaced a built-in
+that they call, they get the built-in's result, so no client can observe or steer them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from enum import IntEnum
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple, Protocol
+
+import apsw
+
+from dqlite_py import callees, sqltext
+from dqlite_py.callees import Callee
+from dqlite_py.sqlite.supervisor import roll_back_transaction
+from dqlite_py.sqlite.user import bounded_functions
+from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.sqlite.user.statements import StatementError
+from dqlite_py.vfs.checksums import DamagedPageError
+
+MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install
+MAX_NAME_BYTES: Final = 255  # SQLite's limit for a function
+MAX_ARGUMENTS: Final = 127
+# The limits that a client may lower. The others would also stop the rollback of a failed statement.
+LIMITS: Final = (
+    apsw.SQLITE_LIMIT_LENGTH, apsw.SQLITE_LIMIT_COLUMN, apsw.SQLITE_LIMIT_EXPR_DEPTH,
+    apsw.SQLITE_LIMIT_COMPOUND_SELECT, apsw.SQLITE_LIMIT_FUNCTION_ARG, apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH,
+    apsw.SQLITE_LIMIT_VARIABLE_NUMBER, apsw.SQLITE_LIMIT_TRIGGER_DEPTH,
+)  # fmt: skip
+_UNGUARDED: Final = nullcontext()
+_SERVER_FUNCTIONS: Final = "SELECT name, narg, builtin FROM pragma_function_list"
+_DEFINITIONS: Final = "SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL"
+
+
+class Kind(IntEnum):
+    """The kinds of registrations, numbered as in the protocol."""
+
+    SCALAR = 0
+    AGGREGATE = 1
+    WINDOW = 2
+    COLLATION = 3
+    AUTHORIZER = 4
+
+
+class Method(IntEnum):
+    """What a call asks the client to run, numbered as in the protocol."""
+
+    CALL = 0
+    STEP = 1
+    INVERSE = 2
+    VALUE = 3
+    FINALIZE = 4
+
+
+class Registration(NamedTuple):
+    """One function or collation of a client."""
+
+    kind: Kind
+    name: str
+    argument_count: int  # -1 for any number
+    is_deterministic: bool
+
+    @property
+    def callee(self) -> Callee:
+        """The name under which SQLite finds it."""
+        return Callee("collation" if self.kind is Kind.COLLATION else "function", sqltext.fold_case(self.name))
+
+
+class CallFailed(apsw.SQLError):
+    """The client's function has failed, or has not returned in time."""
+
+
+class ArgumentsTooLarge(apsw.TooBigError):
+    """The arguments of a call are too large to send to the client."""
+
+
+class CallInterrupted(apsw.InterruptError):
+    """The statement had to end while it waited for the client."""
+
+
+class FunctionClient(Protocol):
+    """The client that runs the functions of one statement."""
+
+    def call(self, function: int, method: Method, instance: int, arguments: Sequence[Any]) -> Any:
+        """Run the registration with the index ``function``, and return its result.
+
+        ``instance`` identifies the state of an aggregate. Raises one of the three errors above.
+        """
+
+
+class ClientFunctions:
+    """The functions that one client has installed on a connection. Only the connection's thread uses it."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._authorizer = Authorizer.for_connection(connection)
+        self._server_callees = set(callees.BUILT_IN_COLLATIONS)
+        self._server_argument_counts: dict[str, set[int]] = {}  # of functions that are not SQLite's own
+        for name, argument_count, is_built_in in connection.execute(_SERVER_FUNCTIONS):
+            self._server_callees.add(Callee("function", sqltext.fold_case(str(name))))
+            if not is_built_in:
+                self._server_argument_counts.setdefault(sqltext.fold_case(str(name)), set()).add(argument_count)
+        self._indexes: dict[Registration, int] = {}  # the installed registrations, with their positions
+        self._installations = 0
+        self._replaced: set[Callee] = set()  # every built-in that was ever replaced here
+        self._replaced_uses: Counter[Callee] = Counter()  # in definitions, before the statement
+        self._client: FunctionClient | None = None
+        self._instances = count(1)
+        self._collation_error: apsw.Error | None = None
+        self._client_authorizer: Registration | None = None
+        self._limits: Mapping[int, int] = {}
+        self._default_limits = {limit: connection.limit(limit) for limit in LIMITS}
+
+    @classmethod
+    def for_connection(cls, connection: object) -> ClientFunctions:
+        """Return the functions of a connection, which serves no other client from now on."""
+        assert isinstance(connection, apsw.Connection)
+        authorizer = Authorizer.for_connection(connection)
+        if not isinstance(authorizer.client_functions, ClientFunctions):
+            authorizer.client_functions = cls(connection)
+        return authorizer.client_functions
+
+    @property
+    def should_stop(self) -> Callable[[], bool]:
+        """The check of whether the running statement must end. It waits for a time slice."""
+        return self._authorizer.should_stop
+
+    @contextmanager
+    def calling(
+        self, registrations: Sequence[Registration], limits: Mapping[int, int], client: FunctionClient
+    ) -> Iterator[None]:
+        """Let the statement in the ``with`` block call these functions, and no others, in ``client``.
+
+        ``limits`` lowers SQLite's limits for it. Raises StatementError for an invalid registration or limit.
+        """
+        if any(limit not in LIMITS for limit in limits):
+            raise _statement_error(apsw.SQLITE_MISUSE, f"a client can lower only the limits {sorted(LIMITS)}")
+        self._install(registrations)
+        self._client, self._instances, self._limits = client, count(1), limits
+        self._client_authorizer = next((one for one in registrations if one.kind is Kind.AUTHORIZER), None)
+        try:
+            yield
+        finally:
+            self._client, self._limits, self._client_authorizer = None, {}, None
+
+    def lower_limits(self) -> None:
+        """Apply the client's limits until ``restore_limits``, where they are below the current ones."""
+        for limit, value in self._limits.items():
+            self._connection.limit(limit, min(value, self._connection.limit(limit)))
+
+    def restore_limits(self) -> None:
+        """Lift the client's limits, which do not apply to the server's own statements."""
+        for limit in self._limits:
+            self._connection.limit(limit, self._default_limits[limit])
+
+    def authorize(self, *arguments: int | str | None) -> int:
+        """Return the verdict of the client's authorizer on an operation that the server allows."""
+        if self._client_authorizer is None:
+            return apsw.SQLITE_OK
+        try:
+            verdict = self._call(self._client_authorizer, Method.CALL, 0, arguments)
+        except apsw.Error as error:
+            self._authorizer.denial_reason = str(error)
+            return apsw.SQLITE_DENY
+        return verdict if verdict in {apsw.SQLITE_OK, apsw.SQLITE_IGNORE} and type(verdict) is int else apsw.SQLITE_DENY
+
+    @contextmanager
+    def guarding(self) -> Iterator[None]:
+        """Keep the client's functions from harming the member during the job in the ``with`` block.
+
+        SQLite reports a malformed schema if a function does not fit its use in an index, and a
+        malformed database if its results are inconsistent. Neither means that the file is damaged,
+        so such an error only rolls back the transaction, and is raised as a StatementError.
+        """
+        try:
+            self._begin_job()
+            yield
+        except (apsw.CorruptError, apsw.SQLError, apsw.TooBigError) as error:
+            if isinstance(error, DamagedPageError):
+                raise
+            roll_back_transaction(self._connection)
+            raise _statement_error(getattr(error, "extendedresult", apsw.SQLITE_ERROR), str(error)) from error
+        except StatementError as error:
+            if self._collation_error is None or error.code & 0xFF != apsw.SQLITE_CONSTRAINT:
+                raise
+            # The conflict is an artefact, but SQLite has already applied the conflict clause.
+            roll_back_transaction(self._connection)
+            raise _statement_error(apsw.SQLITE_ERROR, str(self._collation_error)) from error
+
+    def _begin_job(self) -> None:
+        self._collation_error = None
+        self._replaced_uses = self._count_replaced_uses()
+
+    def check_statement(self) -> None:
+        """Raise apsw.Error if the statement that has just run must be undone.
+
+        That is so if a collation has failed, which SQLite cannot notice. It is also so if a table
+        or an index now uses a replaced function: the built-in may not be allowed there, and no
+        other connection could then load the schema.
+        """
+        if self._collation_error is not None:
+            raise self._collation_error
+        if self._authorizer.table_access.changes_schema:
+            self.restore_limits()
+            was_enabled, self._authorizer.enabled = self._authorizer.enabled, False
+            try:
+                added = self._count_replaced_uses() - self._replaced_uses
+            finally:
+                self._authorizer.enabled = was_enabled
+            for callee in added:
+                raise apsw.SQLError(
+                    f"a table or an index cannot use {callee.name}(), because this connection has replaced the "
+                    "server's function of that name: register yours under another name"
+                )
+
+    def _count_replaced_uses(self) -> Counter[Callee]:
+        """Count the calls of replaced functions in the definitions of tables and indexes."""
+        functions = {callee for callee in self._replaced if callee.kind == "function"}
+        uses: Counter[Callee] = Counter()
+        for (definition,) in self._connection.execute(_DEFINITIONS).fetchall() if functions else ():
+            assert isinstance(definition, bytes)
+            sql = sqltext.fold_case(definition.decode(errors="replace"))
+            if any(callee.name in sql for callee in functions):
+                words = callees.lower_case_words(sql)
+                words = ["table" if word == "on" else word for word in words]  # CREATE INDEX i ON name(...)
+                uses.update(callee for callee in callees.find_callees(words) if callee in functions)
+        return uses
+
+    # --- installing -------------------------------------------------------------------------------
+    def _install(self, registrations: Sequence[Registration]) -> None:
+        indexes = {registration: index for index, registration in enumerate(registrations)}
+        if indexes.keys() != self._indexes.keys():
+            added = [registration for registration in indexes if registration not in self._indexes]
+            self._installations += len(added)
+            if self._installations > MAX_FUNCTIONS:
+                message = f"a transaction cannot use more than {MAX_FUNCTIONS} registrations of functions"
+                raise _statement_error(apsw.SQLITE_TOOBIG, message)
+            for registration in added:
+                _require_valid(registration)
+            for registration in self._indexes.keys() - indexes.keys():
+                self._remove(registration)
+            # One for any number of arguments must not displace one for an exact number.
+            for registration in sorted(indexes, key=lambda registration: registration.argument_count):
+                self._define(registration)
+            self._connection.authorizer = self._authorizer  # this makes SQLite recompile cached statements
+            if any(registration.kind is Kind.COLLATION for registration in added):
+                # SQLite remembers that it could not use an index for lack of its collation.
+                self._connection.execute("PRAGMA writable_schema=RESET")
+            self._indexes = indexes
+            self._replaced_uses = self._count_replaced_uses()
+        self._indexes = indexes
+
+    def _argument_counts(self, registration: Registration) -> set[int]:
+        """Return the numbers of arguments for which a function must be defined, so that the server's never runs."""
+        if registration.argument_count >= 0:
+            return {registration.argument_count}
+        return {-1, *self._server_argument_counts.get(registration.callee.name, ())}
+
+    def _remove(self, registration: Registration) -> None:
+        """Remove a registration. The server's own statements may still need a replaced built-in."""
+        if registration.callee in self._server_callees:
+            return  # ``_call`` refuses it to users
+        if registration.kind is Kind.AUTHORIZER:
+            return
+        if registration.kind is Kind.COLLATION:
+            self._connection.create_collation(registration.name, None)
+        else:
+            self._connection.create_scalar_function(registration.name, None, registration.argument_count)
+
+    def _define(self, registration: Registration) -> None:
+        connection, name, callee = self._connection, registration.name, registration.callee
+        if registration.kind is Kind.AUTHORIZER:
+            return  # the server's authorizer calls it
+        if callee in self._server_callees:
+            self._replaced.add(callee)
+        if registration.kind is Kind.COLLATION:
+            connection.create_collation(name, partial(self._compare, registration))
+            return
+        # As in sqlite3, a schema may use the function. It can harm only the client that runs it.
+        flags = apsw.SQLITE_INNOCUOUS | (apsw.SQLITE_DETERMINISTIC if registration.is_deterministic else 0)
+        aggregate: Any = partial(self._new_aggregate, registration)
+        for argument_count in self._argument_counts(registration):
+            if registration.kind is Kind.SCALAR:
+                connection.create_scalar_function(
+                    name, partial(self._scalar, registration), argument_count, flags=flags
+                )
+            elif registration.kind is Kind.AGGREGATE:
+                connection.create_aggregate_function(name, aggregate, argument_count, flags=flags)
+            else:
+                connection.create_window_function(name, aggregate, argument_count, flags=flags)
+        if registration.argument_count in {-1, bounded_functions.ARGUMENT_COUNTS.get(callee.name)}:
+            self._authorizer.limits.functions.installed |= {callee.name}  # or it would displace the client's
+
+    # --- called by SQLite -------------------------------------------------------------------------
+    def _is_server_statement(self, registration: Registration) -> bool:
+        """Return whether one of the server's own statements is calling a built-in that the client has replaced."""
+        return not self._authorizer.enabled and registration.callee in self._replaced
+
+    def _call(self, registration: Registration, method: Method, instance: int, arguments: Sequence[Any]) -> Any:
+        index = self._indexes.get(registration)
+        if self._client is None or index is None or self._is_server_statement(registration):
+            raise apsw.SQLError(f"{registration.name} is not available to this statement: register it again")
+        return self._client.call(index, method, instance, arguments)
+
+    def _scalar(self, registration: Registration, *arguments: Any) -> Any:
+        if self._is_server_statement(registration):
+            call = f"{sqltext.quote_identifier(registration.name)}({', '.join('?' * len(arguments))})"
+            return _evaluate(call, arguments)
+        return self._call(registration, Method.CALL, 0, arguments)
+
+    def _compare(self, registration: Registration, *texts: str) -> int:
+        if self._is_server_statement(registration):
+            collation = f"COLLATE {registration.callee.name}"
+            return int(_evaluate(f"(?1 > ?2 {collation}) - (?1 < ?2 {collation})", texts))
+        if self._collation_error is None:
+            try:
+                order = self._call(registration, Method.CALL, 0, texts)
+            except apsw.Error as error:
+                self._collation_error = error
+            else:
+                return (order > 0) - (order < 0) if isinstance(order, int) else 0
+        return 0
+
+    def _new_aggregate(self, registration: Registration) -> tuple[Any, ...]:
+        """Return the context and the callbacks of a new aggregate, in the order that apsw expects."""
+
+        def callback(method: Method) -> Callable[..., Any]:
+            return lambda instance, *arguments: self._call(registration, method, instance, arguments)
+
+        methods = [Method.STEP, Method.FINALIZE]
+        if registration.kind is Kind.WINDOW:
+            methods += [Method.VALUE, Method.INVERSE]
+        return next(self._instances), *map(callback, methods)
+
+
+def guarded(connection: object) -> AbstractContextManager[None]:
+    """Return ``ClientFunctions.guarding`` if the connection has a client's functions, or else a null context."""
+    assert isinstance(connection, apsw.Connection)
+    functions = Authorizer.for_connection(connection).client_functions
+    return functions.guarding() if isinstance(functions, ClientFunctions) else _UNGUARDED
+
+
+def _require_valid(registration: Registration) -> None:
+    name, callee = registration.name, registration.callee
+    if len(name.encode()) > MAX_NAME_BYTES or "\0" in name:
+        reason = f"a name has at most {MAX_NAME_BYTES} bytes and no null character"
+    elif not -1 <= registration.argument_count <= MAX_ARGUMENTS:
+        reason = f"the number of arguments must be -1 to {MAX_ARGUMENTS}"
+    elif callee in callees.IRREPLACEABLE or callee.name.startswith(SERVER_TABLE_PREFIX):
+        reason = "the name is reserved for the server"
+    else:
+        return
+    raise _statement_error(apsw.SQLITE_MISUSE, f"cannot register the {callee.kind} {name[:MAX_NAME_BYTES]!r}: {reason}")
+
+
+def _evaluate(expression: str, parameters: Sequence[Any]) -> Any:
+    """Return the value of an expression, on a connection that has only SQLite's built-ins."""
+    with closing(apsw.Connection(":memory:")) as connection:
+        return connection.execute(f"SELECT {expression}", parameters).fetchall()[0][0]
+
+
+def _statement_error(code: int, message: str) -> StatementError:
+    return StatementError(code=code, message=message, statement=0, offset=-1)
