@@ -52,7 +52,7 @@ WORKLOADS: Final = (
     Workload("Inserts, 16 clients", "insert", 16, _ALL),
     Workload("Interactive transactions, 1 client", "transaction", 1, _INTERACTIVE),
     Workload("Interactive transactions, 16 clients", "transaction", 16, _INTERACTIVE),
-    Workload("Two updates in one request, 16 clients", "batch", 16, ("grpc", "http")),
+    Workload("Two updates in one request, 16 clients", "batch", 16, ("grpc", "http", "hrana")),
     Workload("Local reads, 1 client", "read", 1, _ALL, ("-local",)),
     Workload("Local reads, 64 clients", "read", 64, _ALL, ("-local",)),
     Workload("Linearizable reads, 1 client", "read", 1, ("grpc", "http")),
