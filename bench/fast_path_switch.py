@@ -77,6 +77,7 @@ PATCHES = {
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
     "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
+    "single-read": Patch(handler, handler.serve_single_read, _decline_async),
     "single-write": Patch(handler, handler.execute_single_write, _general_write),
     "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }

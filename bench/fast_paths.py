@@ -195,6 +195,7 @@ _WATCH_WITH_PREV_KV = partial(_watch_history, prev_kv=True)
 # Writes of keys come last: the reads expect one version of each key, and an uncompacted history.
 WORKLOADS = (
     Workload("http1", "HTTP/1.1: SELECT by key", _http_select, 100),
+    Workload("single-read", "HTTP/1.1: SELECT by key", _http_select, 100),
     Workload("single-write", "HTTP/1.1: INSERT, 64 connections", _concurrent_http_inserts, 256),
     Workload("grpc", "etcd: Range of one key", _SINGLE_GETS, 300),
     Workload("grpc", "driver: SELECT by key", _DRIVER_SELECT, 200, counts_client=True),

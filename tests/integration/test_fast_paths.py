@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from random import Random
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -48,6 +49,21 @@ VALUE_SIZES = (0, 1, 127, 128, 300, 5000)
 
 # Sends seeded requests to a server, and yields everything that its client sees.
 Program = Callable[[ServerProcess, Random], Iterator[object]]
+TYPED_TABLE = (
+    "CREATE TABLE typed (day DATE, flag BOOLEAN, other)",
+    "INSERT INTO typed VALUES ('2020-01-02', 1, x'00ff'), (0, NULL, 9e999)",
+)
+HTTP_QUERIES = (
+    "SELECT * FROM typed",
+    "SELECT * FROM typed ORDER BY rowid DESC",
+    "SELECT * FROM typed WHERE 0",
+    "SELECT zeroblob(5000)",
+    "SELECT zeroblob(100000)",
+    "SELECT 1; SELECT 2",
+    "SELECT ?",
+    "PRAGMA foreign_keys",
+    "DELETE FROM typed",
+)
 
 
 def driver_program(server: ServerProcess, rng: Random) -> Iterator[object]:
@@ -76,8 +92,8 @@ def http_program(server: ServerProcess, rng: Random) -> Iterator[object]:
     database = f"database=db{rng.getrandbits(32)}"
     with closing(HTTPConnection(server.address.client, timeout=TIMEOUT_S)) as connection:
 
-        def post(path: str, body: str) -> object:
-            connection.request("POST", path, body)
+        def post(path: str, body: str | None) -> object:
+            connection.request("GET" if body is None else "POST", path, body)
             response = connection.getresponse()
             headers = {name.lower(): value for name, value in response.getheaders()}
             return response.status, headers | {"date": ""}, response.read()
@@ -93,6 +109,10 @@ def http_program(server: ServerProcess, rng: Random) -> Iterator[object]:
             options = rng.choice(["", "", "&transaction", "&associative", "&pretty"])
             body = json.dumps([statement])
             yield post(f"/db/{path}?{database}{options}", body[:-1] if rng.random() < 0.1 else body)
+        yield post(f"/db/execute?{database}", json.dumps(TYPED_TABLE))
+        for sql in HTTP_QUERIES * 2:  # the second run is inline, and has a cached encoder
+            for options in (database, f"{database}&associative", "database=missing", "database=etcd"):
+                yield post(f"/db/query?{options}&q={quote(sql)}", None)
 
 
 def comparable(response: Any) -> bytes:
@@ -149,7 +169,7 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
 
 PROGRAMS: dict[Program, set[str]] = {
     driver_program: {"grpc", "inline-query", "query-cache", "merged-inserts"},
-    http_program: {"http1", "single-write"},
+    http_program: {"http1", "single-read", "single-write"},
     etcd_program: {
         "grpc",
         "point-reads",

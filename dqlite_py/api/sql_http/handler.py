@@ -32,11 +32,14 @@ from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner, SingleStatementRunner
+from dqlite_py.api.sql_http.single_read import SERVED, serve_single_read
 from dqlite_py.api.sql_http.statements import (
+    READ_PATH,
     SQL_GRPC_PREFIX,
     HttpStatementRunner,
     InProcessRpcCaller,
     execute_single_write,
+    replay_first_call,
 )
 from dqlite_py.api.sql_http.temp_files import TempFileDirectory
 from dqlite_py.auth.grants import cancel_on_revocation
@@ -112,8 +115,12 @@ class SqlHttpHandler:
             self._authenticator.reject_cross_origin(request)
             if request.path == change_feed.CHANGES_URL_PATH:
                 await self._changes(request, response)
-            else:
+            elif request.path != "/db/query":
                 await self._dispatch(request, buffered)
+            else:
+                outcome = await serve_single_read(request, response, self._dispatcher, self._routes[READ_PATH])
+                if outcome is not SERVED:
+                    await self._dispatch(request, buffered, outcome)
         except BodyTooLarge as error:
             await buffered.send_error(413, f"{error}: split the request, or raise --max-request-bytes")
         except GrpcError as refused:
@@ -123,7 +130,8 @@ class SqlHttpHandler:
             refusal.__cause__ = error
             await buffered.send_refusal(refusal)
 
-    async def _dispatch(self, request: WebRequest, response: BufferedResponse) -> None:
+    async def _dispatch(self, request: WebRequest, response: BufferedResponse, first_outcome: object = None) -> None:
+        """Run a request's endpoint. ``first_outcome`` is that of its first call, if a fast path has made it."""
         endpoint, methods = self._find_endpoint(request.path), ALLOWED_METHODS[request.path]
         if request.method not in methods.split(", "):
             is_step_down = (request.method, request.path) == ("POST", "/leader")
@@ -152,7 +160,8 @@ class SqlHttpHandler:
             call = await self._authenticator.make_call_context(request, call.time_to_deadline_s)
             return await self._dispatcher.run(self._routes[path], call, *arguments)
 
-        await endpoint.handle(_RequestContext(request, options, run, response, self._executor, call))
+        caller = run if first_outcome is None else replay_first_call(first_outcome, run)
+        await endpoint.handle(_RequestContext(request, options, caller, response, self._executor, call))
 
     def _find_endpoint(self, path: str) -> _Endpoint:
         if path in self._endpoints:

@@ -326,6 +326,13 @@ class RowsWriter:
         fields = "".join("," + writer.encode_field(name, value, depth) for name, value in extra_fields.items())
         return f"{text}{fields}{writer.line_break(depth)}}}".encode()
 
+    def encode_whole_result(self, rows: Sequence[Sequence[Any]]) -> bytes:
+        """Return the JSON of a complete result without extra fields. The encoder can then be used again."""
+        try:
+            return self.encode_rows(rows) + self.encode_end({})
+        finally:
+            self._has_started = False
+
     def _head(self, first: Sequence[Any]) -> str:
         types = self._types
         if first:

@@ -93,6 +93,11 @@ async def execute_single_write(
                 changed += f'{"," if rowid else ""}"rows_affected":{rows}'
             await answer.send_whole_json_body(b'{"results":[{%b}]}\n' % changed.encode())
             return None
+    return replay_first_call(outcome, run)
+
+
+def replay_first_call(outcome: object, run: InProcessRpcCaller) -> InProcessRpcCaller:
+    """Return a function whose first call returns or raises ``outcome``. Later calls go to ``run``."""
     known = [outcome]
 
     async def replay(path: str, *arguments: Any) -> Any:
