@@ -75,6 +75,7 @@ nav:
       - embedding.md
       - sql-over-http.md
       - change-data-capture.md
+      - webhooks.md
       - migration.md
   - Operations:
       - cluster-management.md

@@ -14,7 +14,7 @@ from typing import Any, Self
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 
-from dqlite_py.pb import election_pb2, lock_pb2, sql_pb2
+from dqlite_py.pb import election_pb2, lock_pb2, sql_pb2, webhook_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
 TIMEOUT_S = 10.0
@@ -29,7 +29,13 @@ CHANNEL_OPTIONS = [
 ]
 METHODS = {
     method.input_type.full_name: (f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type))
-    for file in (rpc.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR, sql_pb2.DESCRIPTOR)
+    for file in (
+        rpc.DESCRIPTOR,
+        lock_pb2.DESCRIPTOR,
+        election_pb2.DESCRIPTOR,
+        sql_pb2.DESCRIPTOR,
+        webhook_pb2.DESCRIPTOR,
+    )
     for service in file.services_by_name.values()
     for method in service.methods
     if not method.client_streaming and not method.server_streaming

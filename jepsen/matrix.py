@@ -32,6 +32,8 @@ EXCLUDED_PAIRS = {
     ("feed-resume", "upgrade-second"): "a feed of version 0.2.0 may come from stale state",
     ("databases", "upgrade-second"): "a deposed leader of version 0.2.0 responds from stale state",
     ("http-feed", "upgrade"): "version 0.1.0 has no change feed",
+    ("webhook", "upgrade"): "version 0.1.0 has no webhooks",
+    ("webhook", "upgrade-second"): "version 0.2.0 has no webhooks",
     ("rewind", "upgrade"): "version 0.1.0 does not archive changes",
     ("rewind", "upgrade-second"): "a leader of version 0.2.0 does not log commit times",
     ("rewind", "clock-jump"): "a majority of clocks may be wrong by the same amount",
@@ -67,6 +69,7 @@ CORE_PAIRS = tuple(
         "sql-append": ("partition-leader", "lost-writes", "upgrade-second"),
         "sql-bank": ("kill-one", "pause-leader"),
         "watch": ("compact", "partition-halves", "member"),
+        "webhook": ("mixed",),
         "wr": ("pause-leader", "kill-majority", "partition-leader"),
     }.items()
     for nemesis in nemeses

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -13,7 +13,9 @@ from dqlite_py.api import backup_health
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
+from dqlite_py.errors import NoLeader, ReadInterrupted
 from dqlite_py.pb import admin_pb2 as pb
+from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.replica.replica import Replica
 from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
@@ -36,6 +38,7 @@ class AdminHandlers:
     # Returns the data of the status page; the argument allows details that only root may see.
     get_overview: Callable[[bool], Awaitable[dict[str, Any]]]
     is_auth_enabled: Callable[[], bool]
+    list_webhooks: Callable[[], Iterable[WebhookStatus]] = tuple
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -79,6 +82,8 @@ class AdminHandlers:
                 if 0 < NEAR_QUOTA_RATIO * database.quota_bytes < database.size_bytes
             ],
         )
+        with suppress(NoLeader, ReadInterrupted):  # the rest is needed most while a database is not open
+            described.webhooks.extend(self.list_webhooks())
         if call.is_restricted:
             redact_description(described)
         return described
@@ -131,10 +136,12 @@ class AdminHandlers:
 
 
 def redact_description(described: pb.DescribeResponse) -> None:
-    """Remove what only root may see: backup locations and errors, and the names of databases."""
+    """Remove what only root may see: the locations and errors of backups and webhooks, and the names of databases."""
     backup_health.redact_backup_details(described)
     for database in described.databases_near_quota:
         database.ClearField("name")
+    for webhook in described.webhooks:
+        webhook.CopyFrom(WebhookStatus(state=webhook.state, lag_s=webhook.lag_s))
 
 
 def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:

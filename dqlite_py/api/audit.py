@@ -140,6 +140,11 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEventSpec | None]] = {
     "SQL/CreateDatabase": AuditEventSpec("database.create", _QUOTA_FIELDS),
     "SQL/SetQuota": AuditEventSpec("database.set-quota", _QUOTA_FIELDS),
     "SQL/DropDatabase": AuditEventSpec("database.drop", _DATABASE_FIELDS),
+    # The URL is not logged, because it may contain a secret.
+    "Webhooks/SetWebhook": AuditEventSpec("webhook.set", _copy_fields(database="database")),
+    "Webhooks/ResetWebhook": AuditEventSpec("webhook.reset", _copy_fields(database="database")),
+    "Webhooks/RemoveWebhook": AuditEventSpec("webhook.remove", _copy_fields(database="database")),
+    "Webhooks/ListWebhooks": None,
     "SQL/Backup": AuditEventSpec(
         "database.download",
         _copy_fields(database="database"),

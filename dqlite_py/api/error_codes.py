@@ -16,6 +16,7 @@ from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.sql import feed, idempotency
 from dqlite_py.sqlite.user.statements import StatementError
+from dqlite_py.webhooks.refusals import InvalidWebhook, WebhookNotFound
 
 __all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_status_of"]
 
@@ -84,6 +85,8 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.OUT_OF_RANGE,
         "dqlite: the changes after this position are no longer retained: reread the tables",
     ),
+    WebhookNotFound: (Code.NOT_FOUND, "dqlite: the database has no webhook"),
+    InvalidWebhook: (Code.INVALID_ARGUMENT, "dqlite: cannot configure the webhook"),
     # keys and transactions
     errors.RequestTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
     errors.BatchTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),

@@ -30,6 +30,8 @@ from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.system.tls.expiry import CRL, ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.watch.hub import WatchHub
+from dqlite_py.webhooks.service import WebhookService
+from dqlite_py.webhooks.table import State
 
 _RANGE = "/etcdserverpb.KV/Range"
 # The methods that write through Raft, by service.
@@ -88,6 +90,7 @@ class MetricSources:
     quota_bytes: int
     certificate_dates: ExpiryMonitor
     backups: BackupHealth
+    webhooks: WebhookService
 
 
 def bind_metrics(metrics: MetricsRegistry, sources: MetricSources) -> None:
@@ -97,6 +100,7 @@ def bind_metrics(metrics: MetricsRegistry, sources: MetricSources) -> None:
         **_consensus(sources.replica, sources.dispatcher),
         **_store(sources),
         **_databases(sources.replica),
+        **_webhooks(sources.webhooks),
         **_watching(sources.watch_hub),
         **_leases(sources),
         **_disk(sources),
@@ -184,6 +188,18 @@ def _databases(replica: Replica) -> MetricGetters:
     return {
         "dqlite_databases": lambda: len(listed()),
         "dqlite_databases_size_in_bytes": lambda: sum(database.size_bytes for database in listed()),
+    }
+
+
+def _webhooks(service: WebhookService) -> MetricGetters:
+    # Metrics need no credentials, so they do not name databases.
+    def count_by_state() -> MetricValues:
+        counts = Counter(webhook.state for webhook in service.local_statuses())
+        return {(state.value,): counts[state] for state in State}
+
+    return {
+        "dqlite_webhooks": count_by_state,
+        "dqlite_webhook_lag_seconds": lambda: max((webhook.lag_s for webhook in service.local_statuses()), default=0),
     }
 
 

@@ -39,6 +39,7 @@ from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk
 from dqlite_py.vfs.checksums import StreamingChecksums
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, page_size_from_header
+from dqlite_py.webhooks.table import detach_from_cluster
 
 if TYPE_CHECKING:
     from dqlite_py.backup.targets import RecoveryTarget
@@ -232,8 +233,8 @@ def _page_checksums(path: str, page_size: int, tick: Tick) -> array[int]:
 def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
     """Prepare a restored etcd database for use in a new cluster, and return its revision.
 
-    Deletes the old cluster's alarms, login tokens and downgrade target, and raises the revision as
-    ``revisions`` specifies.
+    Deletes the old cluster's alarms, login tokens and downgrade target, stops its webhooks, and
+    raises the revision as ``revisions`` specifies.
     """
     try:
         with closing(apsw.Connection(path)) as session, session:
@@ -243,6 +244,7 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
             if tables.tables_exist(session):
                 # Otherwise a token that was revoked after the snapshot would be valid again.
                 session.execute("DELETE FROM auth_tokens")
+            detach_from_cluster(session)
             saved = store.current_revision(session)
             newest = saved + revisions.amount
             if (

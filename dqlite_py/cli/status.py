@@ -14,6 +14,7 @@ from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
+from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import (
@@ -25,7 +26,7 @@ from dqlite_py.status.findings import (
     member_name,
     members_by_sqlite_version,
 )
-from dqlite_py.status.formatting import format_date, format_size
+from dqlite_py.status.formatting import format_date, format_duration, format_size
 from dqlite_py.status.problem import Finding
 from dqlite_py.system.tls.expiry import CA_CERT
 
@@ -124,6 +125,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "backup_clock_error": report.description.backup_clock_error or None,
         "auth_enabled": report.description.auth_enabled if is_current else None,
         "databases_near_quota": list(map(_usage_row, report.description.databases_near_quota)) if is_current else None,
+        "webhooks": list(map(webhook_row, report.description.webhooks)),
     }
 
 
@@ -172,6 +174,9 @@ def _print_members(view: ClusterView, *, everybody: bool) -> None:
         click.echo(f"SQLite versions differ: {parts}.")
     if view.auth_enabled is not None:
         click.echo(f"Authentication: {'enabled' if view.auth_enabled else 'disabled'}")
+    if view.webhooks:
+        lag = format_duration(max(webhook.lag_s for webhook in view.webhooks))
+        click.echo(f"Webhooks: {len(view.webhooks)}, longest lag {lag}")
 
 
 def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:

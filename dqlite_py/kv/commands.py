@@ -43,6 +43,7 @@ class KvCommandKind(IntEnum):
     LEASE_EXPIRE_PART = 14  # deletes some keys of a very large expired lease; never forwarded
     COMPACT_HASH = 15  # stores the HashKV result for a compact revision; never forwarded
     COMPACT_ROWS = 16  # deletes rows that the compactor found in advance; never forwarded
+    WEBHOOK_UPDATE = 17  # changes the table of webhooks; never forwarded
     # All kinds from here on concern authentication. ``permissions`` authorizes the caller.
     AUTH_ENABLE = 32
     AUTH_DISABLE = 33
@@ -68,6 +69,7 @@ _LEADER_BOUND_KINDS = frozenset(
         KvCommandKind.COMPACT_HASH,
         KvCommandKind.COMPACT_ROWS,
         KvCommandKind.TOKEN_EXPIRE,
+        KvCommandKind.WEBHOOK_UPDATE,
     )
 )
 _BACKGROUND_STEP_KINDS = frozenset(
@@ -87,6 +89,21 @@ class ExpireTokensRequest(NamedTuple):
     def ByteSize(self) -> int:  # noqa: N802 (mimics a protobuf message)
         """Return the request's size in bytes, like the protobuf method of the same name."""
         return sum(map(len, self.hashes))
+
+
+class TableUpdate(NamedTuple):
+    """The request of a command for a table that a higher layer owns.
+
+    The writer calls ``apply`` with its connection, possibly again after a rollback. The function may
+    raise RequestRefused only before it writes.
+    """
+
+    apply: Callable[[Any], None]
+    size_bytes: int
+
+    def ByteSize(self) -> int:  # noqa: N802 (mimics a protobuf message)
+        """Return the request's size in bytes, like the protobuf method of the same name."""
+        return self.size_bytes
 
 
 class CompactRowsRequest(NamedTuple):

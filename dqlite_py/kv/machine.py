@@ -121,6 +121,7 @@ class EtcdStateMachine:
             KvCommandKind.DOWNGRADE: self._downgrade_change,
             KvCommandKind.CREATE_INDEX: self._change_index,
             KvCommandKind.DROP_INDEX: self._change_index,
+            KvCommandKind.WEBHOOK_UPDATE: lambda session, update: update.apply(session),
         }
 
     @property

@@ -33,7 +33,13 @@ _UNCHECKED_KINDS = frozenset(
 # A client's request always has a caller, even an anonymous one. Without a caller, these commands
 # are a member's own maintenance.
 _MAINTENANCE_KINDS = frozenset(
-    (KvCommandKind.COMPACT, KvCommandKind.ALARM, KvCommandKind.DEFRAGMENT_STEP, KvCommandKind.DOWNGRADE)
+    (
+        KvCommandKind.COMPACT,
+        KvCommandKind.ALARM,
+        KvCommandKind.DEFRAGMENT_STEP,
+        KvCommandKind.DOWNGRADE,
+        KvCommandKind.WEBHOOK_UPDATE,
+    )
 )
 
 

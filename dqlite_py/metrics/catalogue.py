@@ -157,6 +157,12 @@ METRIC_FAMILIES: Mapping[str, MetricFamily] = {
     "dqlite_leases": _gauge("Active leases. Only the leader exports this metric."),
     "dqlite_databases": _gauge("Number of SQL databases, excluding the etcd keyspace."),
     "dqlite_databases_size_in_bytes": _gauge("Total size of the SQL databases in bytes."),
+    "dqlite_webhooks": _gauge(
+        "Number of webhooks, by the result of their last attempt: ok, connection, tls, timeout, response, server "
+        "or stopped.",
+        "state",
+    ),
+    "dqlite_webhook_lag_seconds": _gauge("The longest time for which changes have been waiting for a webhook."),
     "dqlite_watch_queued_bytes": _gauge("Bytes of watch responses waiting to be sent."),
     "dqlite_watch_left_behind_total": _counter(
         "Times that a watcher fell behind and had to catch up from the database."

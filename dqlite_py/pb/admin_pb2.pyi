@@ -4,6 +4,7 @@ isort:skip_file
 Administrative calls to one member: integrity checks, extended status and snapshots."""
 
 from collections import abc as _abc
+from dqlite_py.pb import webhook_pb2 as _webhook_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -121,6 +122,7 @@ class DescribeResponse(_message.Message):
     DISKS_FIELD_NUMBER: _builtins.int
     AUTH_ENABLED_FIELD_NUMBER: _builtins.int
     DATABASES_NEAR_QUOTA_FIELD_NUMBER: _builtins.int
+    WEBHOOKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -153,6 +155,8 @@ class DescribeResponse(_message.Message):
     def databases_near_quota(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseUsage]:
         """The SQL databases that use more than 80% of their size quota."""
 
+    @_builtins.property
+    def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[_webhook_pb2.WebhookStatus]: ...
     def __init__(
         self,
         *,
@@ -167,10 +171,11 @@ class DescribeResponse(_message.Message):
         disks: _abc.Iterable[Global___DiskSpace] | None = ...,
         auth_enabled: _builtins.bool | None = ...,
         databases_near_quota: _abc.Iterable[Global___DatabaseUsage] | None = ...,
+        webhooks: _abc.Iterable[_webhook_pb2.WebhookStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015

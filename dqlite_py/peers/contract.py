@@ -49,6 +49,7 @@ class FeatureVersion:
     WITNESSES: Final = 6  # members may be witnesses, which have no databases
     WALL_CLOCKS: Final = 7  # pongs carry the wall-clock time, and entries may have timestamps
     FREE_SPACE: Final = 7  # members report their free disk space
+    WEBHOOKS: Final = 7  # as leader, the member delivers changes to webhooks
 
 
 CANCEL_METHOD = "call.cancel"

@@ -159,8 +159,7 @@ class ServerPorts:
         counters: ServerCounters,
         token: ClusterToken,
     ) -> None:
-        self._config = config
-        self._tls = security.client_context
+        self._config, self._tls = config, security.client_context
         metrics, self._routes = MetricsRegistry(), services.guarded_routes()
         self._dispatcher = CallInstrumentation(self._routes.values(), _call_failed, config.observability)
         ca_bundle = bytes if security.client_ca is None else security.client_ca.pem
@@ -196,6 +195,7 @@ class ServerPorts:
             config.limits.quota_backend_bytes,
             security.renewal.expiry_monitor,
             services.backups,
+            services.webhooks,
         )
         metrics_binding.bind_metrics(metrics, metric_sources)
 

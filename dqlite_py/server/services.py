@@ -24,6 +24,7 @@ from dqlite_py.api import (
     reflection,
     sql,
     watch,
+    webhooks,
 )
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.header import HeaderFiller
@@ -59,6 +60,7 @@ from dqlite_py.system.tls.expiry import ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
+from dqlite_py.webhooks.service import WebhookService
 
 if TYPE_CHECKING:
     from dqlite_py.auth.jwt_tokens import SigningKeys
@@ -97,6 +99,7 @@ class ServerServices:
         self._serve_watches()
         self._serve_members(membership)
         self._serve_databases()
+        self._serve_webhooks()
         self._serve_admin(membership.tls.renewal.expiry_monitor)
 
     def guarded_routes(self) -> dict[str, Route]:
@@ -244,6 +247,15 @@ class ServerServices:
         # The same routes, for the program that embeds this member.
         self.make_embedded_sql_routes = partial(sql.routes_for_embedded_node, service, self.auth_service.audit)
 
+    def _serve_webhooks(self) -> None:
+        """Build the service that pushes the changes of SQL databases to URLs."""
+        world = self._world
+        self.webhooks = WebhookService(
+            self._replica, self._machine.auth, world.clock, world.random, webhooks.encode_json
+        )
+        self._routes += webhooks.routes(self.webhooks)
+        self.background_tasks.append(self.webhooks.run)
+
     def _serve_admin(self, dates: ExpiryMonitor) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
@@ -256,6 +268,7 @@ class ServerServices:
             dates.validities,
             make_lazy_overview_collector(self._replica),
             lambda: self.auth_service.cache.state.enabled,
+            self.webhooks.local_statuses,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

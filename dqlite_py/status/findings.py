@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
+from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.status.backups import backup_findings
 from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
 from dqlite_py.status.formatting import (
@@ -25,6 +26,7 @@ from dqlite_py.status.formatting import (
 )
 from dqlite_py.status.problem import Finding, Severity, by_severity
 from dqlite_py.status.quotas import quota_findings
+from dqlite_py.status.webhooks import webhook_findings
 from dqlite_py.system.escaping import printable
 
 
@@ -122,6 +124,12 @@ class ClusterView:
         capable = [report for report in self.reports if report.description.HasField("auth_enabled")]
         newest = max(capable, key=lambda report: report.status.raftAppliedIndex, default=None)
         return admin_pb2.DescribeResponse() if newest is None else newest.description
+
+    @property
+    def webhooks(self) -> Sequence[WebhookStatus]:
+        """The webhooks as the leader reports them, or else as the most up-to-date server does."""
+        of_leaders = (report.description.webhooks for report in self.reports if report.is_leader)
+        return next(of_leaders, None) or self.newest_description.webhooks
 
     def server_name(self, report: ServerReport) -> str:
         """Return the name of the server that sent ``report``, or an empty string if no member list
@@ -266,6 +274,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
     yield from _high_rtt(now)
     yield from _behind(before, now)
     yield from quota_findings(now.newest_description.databases_near_quota)
+    yield from webhook_findings(now.webhooks)
 
 
 def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Finding:

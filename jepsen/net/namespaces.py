@@ -31,6 +31,11 @@ def run(*command: str, text: str | None = None) -> str:
     return done.stdout
 
 
+def tester_host(member: Address) -> str:
+    """Return the IP address at which a member reaches the tester: that of the bridge, or loopback."""
+    return f"{member.host.rpartition('.')[0]}.254" if member.namespace else member.host
+
+
 class NamespaceNetwork:
     """A bridge, and for each member a namespace with one veth pair."""
 

@@ -88,7 +88,7 @@ class HttpFeed(HttpAppends):
             for position, changes in self._http.changes(client, reached, SILENT_S):
                 reached = position
                 if changes:
-                    delivered.append([one for change in changes for one in _appended(**change)])
+                    delivered.append([one for change in changes for one in appended_elements(**change)])
                 if len(delivered) == MAX_TRANSACTIONS or (last and delivered and last in delivered[-1]):
                     break
             self._positions[number] = reached
@@ -98,7 +98,7 @@ class HttpFeed(HttpAppends):
         return reply is not None and bool((reply.extra or {})["whole"])
 
 
-def _appended(op: str, table: str = "", old: Any = None, new: Any = None, **_: Any) -> list[list[Any]]:
+def appended_elements(op: str, table: str = "", old: Any = None, new: Any = None, **_: Any) -> list[list[Any]]:
     """Return [list, element] for each element that a change appended."""
     assert op in {"insert", "update"}, op
     if table == "elements":

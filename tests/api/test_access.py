@@ -22,6 +22,7 @@ from dqlite_py.api import (
     reflection,
     sql,
     watch,
+    webhooks,
 )
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.routes import Access, CallContext, Route, make_route, routes_by_path
@@ -76,6 +77,7 @@ EXPECTED = {
         "etcdserverpb.Maintenance/Downgrade",
         *(f"dqlite.v1.SQL/{name}" for name in ("CreateDatabase", "SetQuota", "DropDatabase")),
         *(f"dqlite.v1.BearerTokens/{name}" for name in ("IssueToken", "ListTokens", "RevokeToken")),
+        *(f"dqlite.v1.Webhooks/{name}" for name in ("SetWebhook", "ResetWebhook", "RemoveWebhook", "ListWebhooks")),
     },
 }
 ALARM = "/etcdserverpb.Maintenance/Alarm"
@@ -92,6 +94,7 @@ def every_route() -> dict[str, Route]:
         *watch.routes(some),
         *auth.routes(some, some),
         *bearer_tokens.routes(some),
+        *webhooks.routes(some),
         *join.join_routes(some),
         *admin.AdminHandlers(some, "", some, some, some, some, some).routes(),
         *sql.routes(some, some),

@@ -94,6 +94,7 @@ def test_refused_requests_store_no_token(tmp_path: Path, monkeypatch: pytest.Mon
     run_scenario(tmp_path, scenario, size=1, kind=ServedCluster)
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_nothing() -> None:
     with Cluster(Dqlite(), 1) as cluster, UserClient(cluster.start().members[0].address.client) as client:

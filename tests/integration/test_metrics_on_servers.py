@@ -60,6 +60,10 @@ SCHEDULED = dict.fromkeys(
 OF_BACKUPS = dict.fromkeys(
     (name for name in METRIC_FAMILIES if name.startswith("dqlite_backup_")), "tests/status/test_backup_monitoring.py"
 )
+# Tested on a server whose webhook fails.
+OF_WEBHOOKS = dict.fromkeys(
+    ("dqlite_webhooks", "dqlite_webhook_lag_seconds"), "tests/webhooks/test_webhooks_on_servers.py"
+)
 # Tested on a server with a damaged page.
 DAMAGED = dict.fromkeys(
     (
@@ -447,4 +451,4 @@ def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> No
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")
-    assert set(METRIC_FAMILIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *DAMAGED, *OF_WITNESSES}
+    assert set(METRIC_FAMILIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *OF_WEBHOOKS, *DAMAGED, *OF_WITNESSES}

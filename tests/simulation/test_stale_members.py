@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -32,7 +33,10 @@ from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.pb import webhook_pb2 as webhook
 from dqlite_py.version import CLUSTER_VERSION
+from dqlite_py.webhooks import delivery
+from dqlite_py.webhooks.refusals import WebhookNotFound
 from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
 from tests.kit.sim_scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower
@@ -428,6 +432,35 @@ async def bearer_tokens(leader: ServedReplica) -> Change:
     return change
 
 
+@pytest.fixture(autouse=True)
+def _webhooks_without_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "HttpSender", lambda _url, _ca: Mock(post=AsyncMock()))
+
+
+async def set_webhook(member: ServedReplica, name: str) -> Any:
+    await create(member, name)
+    await member.call("SQL/Execute", execute(name, "PRAGMA change_log=ON"))
+    request = webhook.SetWebhookRequest(database=name, url="http://receiver.invalid")
+    return request, await member.call("Webhooks/SetWebhook", request)
+
+
+async def webhooks(leader: ServedReplica) -> Change:
+    await set_webhook(leader, "gone")
+
+    async def change(member: ServedReplica, _stale: ServedReplica) -> Sequence[Row]:
+        remove = webhook.RemoveWebhookRequest(database="gone")
+        await member.call("Webhooks/RemoveWebhook", remove)
+        request, response = await set_webhook(member, "new")
+        return [
+            Row("Webhooks/SetWebhook", request, lambda got: got == response),
+            Row("Webhooks/ResetWebhook", webhook.ResetWebhookRequest(database="new")),
+            Row("Webhooks/RemoveWebhook", remove, WebhookNotFound),
+            Row("Webhooks/ListWebhooks", webhook.ListWebhooksRequest(), lambda got: got.webhooks[0].database == "new"),
+        ]
+
+    return change
+
+
 async def enabling_auth(leader: ServedReplica) -> Change:
     del leader
 
@@ -449,7 +482,7 @@ async def enabling_auth(leader: ServedReplica) -> Change:
 SCENARIOS = (
     *(databases, members, keys_and_leases, maintenance),
     *(locks_and_elections, users, enabling_auth),
-    bearer_tokens,
+    *(bearer_tokens, webhooks),
 )
 
 

@@ -1,0 +1,1 @@
+"""Webhooks: the leader pushes the change log of an SQL database to a URL. See DESIGN.md."""

@@ -1,0 +1,335 @@
+"""Webhooks on simulated clusters. A model of the manual's receiver takes the place of the HTTP client."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from dqlite_py import errors
+from dqlite_py.auth.refusals import PermissionDenied
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.pb import admin_pb2, sql_pb2
+from dqlite_py.pb import webhook_pb2 as pb
+from dqlite_py.sql.feed import NothingKept
+from dqlite_py.webhooks import delivery, messages, table
+from dqlite_py.webhooks.refusals import WebhookNotFound
+from dqlite_py.webhooks.sender import DeliveryFailed
+from tests.kit.served_cluster import ServedCluster
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.sql_cluster import plain, statement
+from tests.simulation.test_revocation import RevocationScenario
+
+NAME, URL = "app", "http://receiver.invalid/hush"
+CREATE = "CREATE TABLE t(id INTEGER PRIMARY KEY, x)"
+
+
+class Receiver:
+    """Applies each event once, and asserts that no request skips or contradicts another."""
+
+    def __init__(self) -> None:
+        self.sequence = ""
+        self.changes: list[dict[str, Any]] = []
+        self.attempts: list[tuple[float, str]] = []  # the time and message id of every request
+        self.is_down = False
+        self.chaos: Random | None = None
+        self.violations: list[Any] = []
+        self._seen: dict[str, Any] = {}  # bodies by message id, and events by sequence
+
+    async def post(self, headers: Sequence[tuple[str, str]], body: bytes) -> None:
+        loop, message_id = asyncio.get_running_loop(), dict(headers)["webhook-id"]
+        self.attempts.append((loop.time(), message_id))
+        fate = self.chaos.choice(["ok"] * 4 + ["refused", "unacknowledged", "late"]) if self.chaos else "ok"
+        if fate == "late":
+            loop.call_later(2.0, self._receive, message_id, body)
+        elif fate != "refused" and not self.is_down:
+            self._receive(message_id, body)
+        await asyncio.sleep(0.01)
+        if fate != "ok" or self.is_down:
+            raise DeliveryFailed(state="connection", reason="connection refused")
+
+    def _receive(self, message_id: str, body: bytes) -> None:
+        data = json.loads(body)["data"]
+        if (data["previous"] or "") > self.sequence or self._seen.setdefault(message_id, body) != body:
+            self.violations.append(message_id)
+        for event in data["events"]:
+            if self._seen.setdefault(event["sequence"], event) != event:
+                self.violations.append(event["sequence"])
+            if event["sequence"] > self.sequence:
+                self.sequence = event["sequence"]
+                self.changes += event["changes"]
+
+    def close(self) -> None:
+        """Do nothing, as there is no connection."""
+
+    def summary(self) -> list[Any]:
+        """Return the id of each inserted row, and the kind of every other change."""
+        return [change["new"]["id"] if change["op"] == "insert" else change["op"] for change in self.changes]
+
+
+@pytest.fixture
+def receiver(monkeypatch: pytest.MonkeyPatch) -> Receiver:
+    receiver = Receiver()
+    monkeypatch.setattr(delivery, "HttpSender", lambda _url, _ca: receiver)
+    return receiver
+
+
+async def run(member: Any, *statements: str, database: str = NAME) -> list[Any]:
+    request = sql_pb2.ExecuteRequest(database=database, statements=map(statement, statements))
+    response = await member.call("SQL/Execute", request)
+    assert not response.HasField("error"), response.error
+    return [plain(row) for row in response.results[-1].rows]
+
+
+async def create_database(member: Any) -> None:
+    await member.call("SQL/CreateDatabase", sql_pb2.CreateDatabaseRequest(name=NAME))
+    await run(member, "PRAGMA change_log=1048576")
+    await run(member, CREATE)
+
+
+async def set_webhook(member: Any, **fields: Any) -> str:
+    request = pb.SetWebhookRequest(**{"database": NAME, "url": URL, **fields})
+    return str((await member.call("Webhooks/SetWebhook", request)).secret)
+
+
+async def status(member: Any) -> Any:
+    (webhook,) = (await member.call("Admin/Describe", admin_pb2.DescribeRequest())).webhooks
+    return webhook
+
+
+def with_webhook(folder: Path, scene: Callable[[Any], Awaitable[None]], size: int = 1, seed: int = 1) -> None:
+    async def prepared(cluster: Any) -> None:
+        await create_database(cluster.members[0])
+        await set_webhook(cluster.members[-1])
+        await asyncio.sleep(0.2)
+        await scene(cluster)
+
+    run_scenario(folder, prepared, size=size, seed=seed, kind=ServedCluster)
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 60))])
+def test_the_receiver_gets_every_row_in_order_under_faults(tmp_path: Path, receiver: Receiver, seed: int) -> None:
+    rng, ids = Random(seed), count(1)
+
+    async def write(cluster: Any) -> None:
+        sizes = rng.choice([[10], [10], [10], [10] * 3, [20_000] * 4])  # the last needs several events
+        inserts = [f"INSERT INTO t VALUES({next(ids)}, zeroblob({size}))" for size in sizes]
+        with suppress(errors.OutcomeUnknown, errors.RequestRefused):
+            await run(cluster.leader or rng.choice([member for member in cluster.members if member.up]), *inserts)
+
+    async def scene(cluster: Any) -> None:
+        receiver.chaos = Random(seed)
+        for _ in range(4):
+            victim = await cluster.wait_for(lambda: cluster.leader, "a leader")
+            await write(cluster)
+            await asyncio.sleep(rng.random() / 4)
+            if rng.random() < 0.5:
+                await victim.crash()
+            else:
+                isolate(cluster, victim)
+            await cluster.wait_for(lambda victim=victim: cluster.leader not in (None, victim), "another leader")
+            await write(cluster)
+            cluster.network.heal()
+            if not victim.up:
+                await victim.start()
+            await asyncio.sleep(2 * rng.random())
+        receiver.chaos = None
+        rows = await run(await cluster.wait_for(lambda: cluster.leader, "a leader"), "SELECT id FROM t")
+        await cluster.wait_for(lambda: receiver.summary() == ["reset", *rows], "all rows", 90.0)
+        await asyncio.sleep(3.0)
+        for member in cluster.members:
+            assert await status(member) == pb.WebhookStatus(
+                database=NAME, url=URL, state="ok", sequence=receiver.sequence
+            )
+
+    with_webhook(tmp_path, scene, size=3, seed=seed)
+    assert not receiver.violations
+
+
+def test_a_deposed_leader_sends_nothing_and_its_successor_resumes(tmp_path: Path, receiver: Receiver) -> None:
+    async def scene(cluster: Any) -> None:
+        deposed = leader_of(cluster)
+        await run(deposed, "INSERT INTO t VALUES(1, 0)")
+        version = deposed.replica.databases.last_write_index(NAME)
+        await asyncio.sleep(1.5)
+        assert deposed.replica.databases.last_write_index(NAME) == version  # although the position was stored
+        receiver.is_down = True
+        await run(deposed, "INSERT INTO t VALUES(2, 0)")
+        await asyncio.sleep(0.1)
+        deposed.driver.tick = lambda: None  # as if it were paused: it still considers itself the leader
+        isolate(cluster, deposed)
+        receiver.is_down = False
+        receiver.attempts.clear()
+        await cluster.wait_for(lambda: any(m.replica.is_leader for m in others_than(cluster, deposed)), "a successor")
+        await asyncio.sleep(3.0)
+        assert deposed.replica.is_leader
+        assert [message_id for _, message_id in receiver.attempts] == [f"msg_{receiver.sequence}_1"]
+        assert receiver.summary() == ["reset", 1, 2]
+        del deposed.driver.tick
+        cluster.network.heal()
+
+    with_webhook(tmp_path, scene, size=3)
+
+
+def test_a_failed_request_is_repeated_with_backoff_and_shows_as_lag(tmp_path: Path, receiver: Receiver) -> None:
+    async def scene(cluster: Any) -> None:
+        (member,), receiver.is_down = cluster.members, True
+        receiver.attempts.clear()
+        for number in (1, 2):
+            await run(member, f"INSERT INTO t VALUES({number}, 9e999)")
+            await asyncio.sleep(5.0)
+        times_s, message_ids = zip(*receiver.attempts, strict=True)
+        assert (len(set(message_ids)), len(times_s) in (6, 7)) == (1, True)
+        failing = await status(member)
+        assert (failing.state, failing.error, round(failing.lag_s)) == ("connection", "connection refused", 10)
+        receiver.is_down = False
+        secret = await set_webhook(member, url=f"{URL}/moved")  # keeps the position, and ends the backoff
+        assert await set_webhook(member) == secret
+        await asyncio.sleep(0.2)
+        assert receiver.summary() == ["reset", 1, 2]
+        await member.call("Webhooks/RemoveWebhook", pb.RemoveWebhookRequest(database=NAME))
+        await run(member, "INSERT INTO t VALUES(3, 0)")
+        await asyncio.sleep(2.0)
+        assert receiver.summary() == ["reset", 1, 2]
+
+    with_webhook(tmp_path, scene)
+
+
+async def overflow_retention(member: Any) -> None:
+    for _ in range(14):
+        await run(member, "INSERT INTO t(x) VALUES(zeroblob(100000))")
+
+
+async def switch_log_off_and_on(member: Any) -> None:
+    for sql in ("PRAGMA change_log=OFF", "INSERT INTO t VALUES(1, 0)", "PRAGMA change_log=ON"):
+        await run(member, sql)
+
+
+async def drop_and_create(member: Any) -> None:
+    await member.call("SQL/DropDatabase", sql_pb2.DropDatabaseRequest(name=NAME))
+    await create_database(member)
+
+
+@pytest.mark.parametrize("cause", [overflow_retention, switch_log_off_and_on, drop_and_create])
+def test_a_gap_stops_the_webhook_until_a_reset(tmp_path: Path, receiver: Receiver, cause: Any) -> None:
+    async def scene(cluster: Any) -> None:
+        (member,), receiver.is_down = cluster.members, True
+        await cause(member)
+        await run(member, "INSERT INTO t VALUES(100, 0)")
+        receiver.is_down = False
+        await set_webhook(member)
+        await asyncio.sleep(3.0)
+        stopped = await status(member)
+        assert (stopped.state, receiver.summary()) == ("stopped", ["reset"])
+        assert "webhook reset" in stopped.error
+        await member.call("Webhooks/ResetWebhook", pb.ResetWebhookRequest(database=NAME))
+        await run(member, "INSERT INTO t VALUES(101, 0)")
+        await asyncio.sleep(0.5)
+        assert ((await status(member)).state, receiver.summary()) == ("ok", ["reset", "reset", 101])
+
+    with_webhook(tmp_path, scene)
+    assert not receiver.violations
+
+
+def test_delivery_continues_on_a_full_disk(tmp_path: Path, receiver: Receiver) -> None:
+    async def scene(cluster: Any) -> None:
+        (member,), receiver.is_down = cluster.members, True
+        await run(member, "INSERT INTO t VALUES(1, 0)")
+        member.disk.capacity = 1 << 40
+        member.disk.fill()
+        receiver.is_down = False
+        await asyncio.sleep(10.0)
+        assert (receiver.summary(), (await status(member)).state, member.stopped_by) == (["reset", 1], "ok", None)
+        member.disk.unfill()
+        await asyncio.sleep(5.0)
+        await member.crash()
+        receiver.attempts.clear()
+        await member.start()
+        await asyncio.sleep(5.0)
+        assert ((await status(member)).sequence, receiver.attempts) == (receiver.sequence, [])
+
+    with_webhook(tmp_path, scene)
+
+
+def test_an_oversized_event_names_only_its_tables(
+    tmp_path: Path, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(messages, "MAX_EVENT_BYTES", 1000)
+
+    async def scene(cluster: Any) -> None:
+        await run(cluster.members[0], "INSERT INTO t VALUES(1, 0), (2, zeroblob(1000)), (3, 0)")
+        await run(cluster.members[0], "INSERT INTO t VALUES(4, x'00ff')")
+        await asyncio.sleep(0.5)
+
+    with_webhook(tmp_path, scene)
+    insert = {"op": "insert", "table": "t", "new": {"id": 4, "x": "AP8="}}
+    assert receiver.changes[1:] == [{"op": "reread", "table": "t"}, insert]
+
+
+def test_invalid_settings_change_nothing(tmp_path: Path, receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_WEBHOOKS", 1)
+    urls = ["", "hush", "ftp://hush", "http://", "http://a:hush@b", "http://a/#hush", "http://a:99999", "http://a..b"]
+    urls += ["http://a/ hush", "http://a/\r\nhush: 1", "http://[hush", "http://ä", f"http://a/{'x' * 2048}"]
+    invalid: list[dict[str, str]] = [{"url": url} for url in urls]
+    invalid += [{"secret": secret} for secret in ("hush" * 9, "whsec_hush", "whsec_" + "!" * 40, "whsec_ä")]
+    invalid += [{"ca_pem": "hush"}, {"url": "https://receiver.invalid", "ca_pem": "hush"}]
+
+    async def scene(cluster: Any) -> None:
+        (member,) = cluster.members
+        before = await status(member)
+        for fields in invalid:
+            with pytest.raises(GrpcError) as refusal:
+                await set_webhook(member, **fields)
+            assert "hush" not in refusal.value.text
+        for name in ("other", "etcd"):
+            with pytest.raises(errors.DatabaseNotFound):
+                await set_webhook(member, database=name)
+        await member.call("SQL/CreateDatabase", sql_pb2.CreateDatabaseRequest(name="other"))
+        with pytest.raises(NothingKept):
+            await set_webhook(member, database="other")
+        await run(member, "PRAGMA change_log=ON", database="other")
+        with pytest.raises(GrpcError, match="at most 1"):
+            await set_webhook(member, database="other")
+        for method, kind in (("Reset", pb.ResetWebhookRequest), ("Remove", pb.RemoveWebhookRequest)):
+            with pytest.raises(WebhookNotFound):
+                await member.call(f"Webhooks/{method}Webhook", kind(database="other"))
+        assert await status(member) == before
+
+    with_webhook(tmp_path, scene)
+    assert receiver.summary() == ["reset"]
+
+
+def test_a_tenant_can_neither_see_nor_change_a_webhook(tmp_path: Path, receiver: Receiver) -> None:
+    async def scene(cluster: Any) -> None:
+        users, (member,) = RevocationScenario(cluster, 1), cluster.members
+        await users.set_up()
+        await users.as_root("one", "PRAGMA change_log=ON")
+        await users.call("root", "Webhooks/SetWebhook", pb.SetWebhookRequest(database="one", url=URL))
+        for method, request in {
+            "SetWebhook": pb.SetWebhookRequest(database="one", url=URL),
+            "ResetWebhook": pb.ResetWebhookRequest(database="one"),
+            "RemoveWebhook": pb.RemoveWebhookRequest(database="one"),
+            "ListWebhooks": pb.ListWebhooksRequest(),
+        }.items():
+            with pytest.raises(PermissionDenied):
+                await users.call("ann", f"Webhooks/{method}", request)
+        await users.as_root("one", "INSERT INTO t VALUES(1)")
+        await asyncio.sleep(0.5)
+        described = await users.call("ann", "Admin/Describe", admin_pb2.DescribeRequest())
+        assert described.webhooks == [pb.WebhookStatus(state="ok")]
+        for database in ("etcd", "one"):
+            for name in ("webhooks", "main.webhooks"):
+                query = sql_pb2.QueryRequest(database=database, statement=statement(f"SELECT * FROM {name}"))
+                assert (await member.call("SQL/Query", query, users.tokens["ann"])).HasField("error")
+        query = sql_pb2.QueryRequest(database="etcd", statement=statement("SELECT count(*) FROM kv"))
+        assert plain((await member.call("SQL/Query", query, users.tokens["root"])).rows[0]) == 0
+
+    run_scenario(tmp_path, scene, size=1, kind=ServedCluster)
+    assert [change["op"] for change in receiver.changes] == ["reset", "insert"]
