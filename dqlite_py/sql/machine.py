@@ -380,8 +380,9 @@ def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T
 
 def database_size_bytes(session: SqlConnection) -> int:
     """Return the size of the database as the transaction sees it, free pages included."""
-    query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-    return int(next(iter(session.execute(query)))[0])
+    # Not the functions pragma_page_count and pragma_page_size: a table from an earlier release may shadow them.
+    ((page_count,),), ((page_bytes,),) = session.execute("PRAGMA page_count"), session.execute("PRAGMA page_size")
+    return int(page_count * page_bytes)
 
 
 def enforce_quota(

@@ -33,6 +33,13 @@ USER_STATEMENT_FLAG = apsw.SQLITE_PREPARE_PERSISTENT
 SERVER_TABLE_PREFIX = "_dqlite_"
 SQLITE_TABLE_PREFIX = "sqlite_"
 MAX_STATEMENT_BYTES = 4 << 20
+# The server's own statements use these built-in tables, which a table or view of the same name would shadow.
+RESERVED_TABLE_NAMES: Final = frozenset(
+    (
+        "dbstat", "pragma_foreign_key_list", "pragma_index_list", "pragma_index_xinfo", "pragma_table_info",
+        "pragma_table_list", "pragma_table_xinfo", "pragma_page_count", "pragma_page_size",
+    )
+)  # fmt: skip
 
 _ALLOWED_MODULES = frozenset(("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly"))
 _DENIED_FUNCTIONS = frozenset(("load_extension", "fts3_tokenizer"))
@@ -71,8 +78,7 @@ _TABLE_DEFINITIONS: Final = (apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_TEMP_T
 _STORED_STATEMENTS: Final = (
     apsw.SQLITE_CREATE_TEMP_TRIGGER, apsw.SQLITE_CREATE_TEMP_VIEW, apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_VIEW,
 )  # fmt: skip
-_NAMED_OBJECTS: Final = (*_TABLE_DEFINITIONS, *_STORED_STATEMENTS, apsw.SQLITE_CREATE_VTABLE)
-_PRAGMA_FUNCTION_PREFIX: Final = "pragma_"
+_DEFINITIONS: Final = (*_TABLE_DEFINITIONS, *_STORED_STATEMENTS, apsw.SQLITE_CREATE_VTABLE)
 
 
 # Unlike sqltext.BLANKS, this excludes an unterminated comment.
@@ -396,9 +402,21 @@ class Authorizer:
             return _ATTACH
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
             return f"the virtual table module {second} is not supported on a replicated database"
+        if operation in _DEFINITIONS and (name := self._new_name(operation, first)) in RESERVED_TABLE_NAMES:
+            return f"the name {name} is reserved for the server"
         if operation in _TEMPORARY or (first if operation == apsw.SQLITE_ALTER_TABLE else database) == "temp":
             return self._temporary_denial(operation, first)
         return ""
+
+    def _words(self) -> list[str]:
+        return [word.strip("\"'`[]") for word in sqltext.token_texts(self.sql.lower()) if word != ";"]
+
+    def _new_name(self, operation: int, first: str) -> str:
+        """Return the name that a CREATE or ALTER TABLE gives to its object, in lower case; empty if none."""
+        if operation != apsw.SQLITE_ALTER_TABLE:
+            return first.lower()
+        words = self._words()
+        return words[-1] if words[-3:-1] == ["rename", "to"] else ""
 
     def _temporary_denial(self, operation: int, name: str) -> str:
         """Return why an operation on the temporary schema is denied, or an empty string."""
@@ -406,16 +424,11 @@ class Authorizer:
             return ""  # ALTER TABLE checks it for views and triggers; users cannot write to it
         if not is_private(self._connection):
             return _TEMPORARIES
-        if operation not in _NAMED_OBJECTS:
+        if operation not in _DEFINITIONS:
             return ""
-        words = [word.strip("\"'`[]") for word in sqltext.token_texts(self.sql.lower())]
-        # Such a table would shadow a function that the server's own statements use.
-        new_names = words if operation == apsw.SQLITE_ALTER_TABLE else [name.lower()]
-        if any(word.startswith(_PRAGMA_FUNCTION_PREFIX) for word in new_names):
-            return f"the name of a temporary object cannot begin with {_PRAGMA_FUNCTION_PREFIX}"
         # SQLite trusts the temporary schema, so it does not refuse these functions as in the main one.
         denied = _DENIED_FUNCTIONS | ({"snippet", "highlight"} if operation in _STORED_STATEMENTS else set())
-        called = (word for word, following in pairwise(words) if following == "(" and word in denied)
+        called = (word for word, following in pairwise(self._words()) if following == "(" and word in denied)
         return next((f"{word}() is not available in the definition of a temporary object" for word in called), "")
 
 
