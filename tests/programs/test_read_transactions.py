@@ -70,7 +70,12 @@ def assert_snapshot_is_stable(reader, writer):
     assert value(reader, TOTAL) == 2
     writer.executescript("UPDATE t SET v = 5; DROP TABLE u")
     assert (value(reader, TOTAL), value(reader, "SELECT count(*) FROM u")) == (2, 0)
-    assert value(reader, "PRAGMA journal_mode") == "wal"
+    for sql in (
+        "PRAGMA journal_mode",
+        "SELECT * FROM pragma_journal_mode",
+        "SELECT * FROM pragma_journal_mode('main')",
+    ):
+        assert reader.execute(sql).fetchall() == [("wal",)]
     assert_outdated(reader)
     assert (reader.in_transaction, value(reader, TOTAL)) == (True, 2)
     reader.commit()

@@ -61,25 +61,30 @@ class _Counter:
 DATA_VERSION_TABLE: Final = "pragma_data_version"
 
 
-class _DataVersion:
-    """A virtual table that makes ``pragma_data_version`` return the current client's value.
+class _PragmaTable:
+    """A virtual table that makes a function such as ``pragma_data_version`` return a given value.
 
-    SQLite's own table of that name would describe the shared server connection. This one class
+    SQLite's own table of that name would describe the server's connection. This one class
     serves as the module, the table and its one-row cursor.
     """
 
-    def __init__(self, value: int = 0) -> None:
-        self.value = value
+    def __init__(self, name: str, value: int | str) -> None:
+        self.name, self.value = name, value
         self._is_at_end = False
 
+    def install(self, connection: apsw.Connection) -> None:
+        """Replace SQLite's table on ``connection``."""
+        module: Any = self  # apsw's types require methods that are never called here
+        connection.create_module(f"pragma_{self.name}", module, eponymous=True, eponymous_only=True, read_only=True)
+
     def Connect(self, *_: object) -> tuple[str, Any]:  # noqa: N802 - apsw's names
-        return "CREATE TABLE version(data_version)", self
+        return f"CREATE TABLE pragma({self.name}, schema HIDDEN)", self
 
     def BestIndex(self, *_: object) -> None:  # noqa: N802
         """Leave all constraints to SQLite."""
 
-    def Open(self) -> _DataVersion:  # noqa: N802
-        return _DataVersion(self.value)
+    def Open(self) -> _PragmaTable:  # noqa: N802
+        return _PragmaTable(self.name, self.value)
 
     def Filter(self, *_: object) -> None:  # noqa: N802
         self._is_at_end = False
@@ -93,8 +98,8 @@ class _DataVersion:
     def Rowid(self) -> int:  # noqa: N802
         return 1
 
-    def Column(self, _number: int) -> int:  # noqa: N802
-        return self.value
+    def Column(self, number: int) -> int | str:  # noqa: N802
+        return "main" if number else self.value
 
     def Close(self) -> None:  # noqa: N802
         """Do nothing: the table has no resources."""
@@ -118,9 +123,10 @@ class ConnectionStateEmulator:
         # tables. Programs that alter a table by copying it would not expect that.
         self.drops_without_cascade = False
         self.qualify_columns = False
-        self._data_version = _DataVersion()
-        module: Any = self._data_version  # apsw's types require methods that are never called here
-        connection.create_module(DATA_VERSION_TABLE, module, eponymous=True, eponymous_only=True, read_only=True)
+        self._data_version = _PragmaTable("data_version", 0)
+        self._data_version.install(connection)
+        if connection.pragma("journal_mode") == "delete":  # a read snapshot is a file without a WAL
+            _PragmaTable("journal_mode", "wal").install(connection)
         for name, function in (("changes", self._sql_changes), ("total_changes", self.total_changes)):
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
 
