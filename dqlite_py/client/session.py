@@ -415,12 +415,9 @@ class DriverSession:
         await self._validate_reads(transaction)
 
     def _begin_message(self, reads: ReadSet) -> Request.Begin:
+        state = self.session_state.state
         return Request.Begin(
-            database=self.settings.database,
-            connection=self.session_state.state,
-            reads=reads.to_messages(),
-            packs_rows=True,
-            temporary_id=self.temporary_tables.hold_id,
+            database=self.settings.database, connection=state, reads=reads.to_messages(), packs_rows=True
         )
 
     async def _upgrade(self, deferred: DeferredTransaction, first: Request | None = None) -> None:
@@ -460,7 +457,7 @@ class DriverSession:
             self.trace(verb)
 
     async def _start(self, begin: Request.Begin, key: str, first: Request | None = None) -> ClientTransaction:
-        begin.idempotency_key = key
+        begin.idempotency_key, begin.temporary_id = key, self.temporary_tables.hold_id
         started_s = time.monotonic()
         try:
             transaction = await ClientTransaction.start(self.servers, begin, first)
@@ -920,6 +917,7 @@ class DriverSession:
         If an earlier write has an unknown outcome, first make sure that it can no longer take
         effect.
         """
+        await self.temporary_tables.settle_abandoned_commit()
         await self._fence_abandoned_write()
         if self._keys.is_database_version_stale:
             await self._probe_database(Consistency())

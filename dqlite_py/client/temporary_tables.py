@@ -70,6 +70,14 @@ class _Objects(NamedTuple):
         )
 
 
+class _PendingCommit(NamedTuple):
+    """A commit with an unknown outcome, and the objects that exist without and with it."""
+
+    transaction: ClientTransaction
+    before: _Objects
+    after: _Objects
+
+
 class TemporaryTables:
     """The temporary objects of one connection.
 
@@ -81,7 +89,8 @@ class TemporaryTables:
         self.hold_id = b""
         self.are_lost = False
         self._servers, self._database = servers, database
-        self._committed = self._before_commit = _Objects()
+        self._committed = _Objects()
+        self._pending: _PendingCommit | None = None  # meanwhile ``_committed`` covers both outcomes
         self._stream: CallStream | None = None  # the leader retains the objects while it is open
         self._keepalive_due_s = 0.0
 
@@ -98,27 +107,44 @@ class TemporaryTables:
         changed = transaction.temporary_objects
         if changed is None:
             return await transaction.commit(self.hold_id)
-        after = _Objects.from_message(changed)
-        if not transaction.commit_sent:
-            if after.names and not self._committed.names:
-                await self._open_hold()
-            # Either set may exist until the outcome is known.
-            self._before_commit, self._committed = self._committed, self._committed.union(after)
+        if self._pending is None:
+            pending = _PendingCommit(transaction, self._committed, _Objects.from_message(changed))
+            hold_id = self.hold_id or (await self._open_hold() if pending.after.names else b"")
+            # One assignment, so that a signal handler cannot interrupt it halfway.
+            self._pending, self._committed, self.hold_id = pending, pending.before.union(pending.after), hold_id
+        return await self._finish_commit(self._pending)
+
+    async def settle_abandoned_commit(self) -> None:
+        """Find out which objects exist, after the program has given up a commit with an unknown outcome.
+
+        Call this before the next write, which supersedes the commit's idempotency key. If no server
+        reports the outcome, the objects of both outcomes count as existing.
+        """
+        if (pending := self._pending) is not None:
+            try:
+                with suppress(exceptions.Error):
+                    await self._finish_commit(pending)
+            finally:
+                pending.transaction.close()
+            self._pending = None
+
+    async def _finish_commit(self, pending: _PendingCommit) -> int:
         try:
-            version = await transaction.commit(self.hold_id if after.names else b"")
+            version = await pending.transaction.commit(self.hold_id if pending.after.names else b"")
         except exceptions.Error as error:
             if not isinstance(error, exceptions.OutcomeUnknown):
-                self._set_committed(self._before_commit)
+                self._set_committed(pending.before)
             raise
-        self._set_committed(after)
+        self._set_committed(pending.after)
         return version
 
     def _set_committed(self, objects: _Objects) -> None:
-        self._committed = objects
+        self._pending, self._committed, self.hold_id = None, objects, self.hold_id if objects.names else b""
         if not objects.names:
             self.close()
 
-    async def _open_hold(self) -> None:
+    async def _open_hold(self) -> bytes:
+        """Open the stream that makes the leader retain the objects, and return its ID."""
         request = sql_pb2.HoldTemporaryRequest(database=self._database)
 
         async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
@@ -136,7 +162,8 @@ class TemporaryTables:
         except exceptions.NotSupportedError:
             raise exceptions.NotSupportedError(_OLDER_SERVER) from None
         forks.register_fork_listener(self)
-        self.hold_id, self._keepalive_due_s = response.temporary_id, time.monotonic() + KEEPALIVE_INTERVAL_S
+        self._keepalive_due_s = time.monotonic() + KEEPALIVE_INTERVAL_S
+        return bytes(response.temporary_id)
 
     async def keep_alive(self) -> None:
         """Send a message on the hold now and then, because servers and proxies close silent connections."""
@@ -147,7 +174,7 @@ class TemporaryTables:
 
     def leave_behind(self) -> None:
         """In a forked child, treat the objects as lost. They stay with the parent."""
-        self._stream = None
+        self._pending = None
         if self.hold_id:
             self.hold_id = _UNKNOWN_HOLD_ID
 

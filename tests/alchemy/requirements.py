@@ -37,11 +37,11 @@ SUPPORTED = {
     "supports_bitwise_or", "supports_bitwise_shift", "table_ddl_if_exists",
     "timestamp_microseconds", "tuple_in", "tuple_in_w_empty", "unicode_ddl", "update_from",
     "view_column_reflection", "view_reflection", "views", "window_functions", "window_range",
-    "window_range_numeric",
+    "window_range_numeric", "create_temp_table_as", "has_temp_table", "temp_table_names",
+    "temp_table_reflect_indexes", "temp_table_reflection", "temporary_tables", "temporary_views",
 }  # fmt: skip
 
 NO_SCHEMAS = "a replicated database can not ATTACH another, which is what SQLite calls a schema"
-NO_TEMPORARY = "a temporary table is one connection's, and no server keeps connections for clients"
 NO_SYNTAX = "SQLite has no such syntax"
 NO_TYPE = "SQLite has no such type"
 NO_DECIMALS = "SQLite's numbers are binary; SQLAlchemy makes decimals of them"
@@ -59,7 +59,6 @@ UNSUPPORTED = {
     "computed_columns_default_persisted": "SQLite computes a column when it is read, unless told",
     "constraint_comment_reflection": NO_COMMENTS,
     "create_or_replace_view": NO_SYNTAX,
-    "create_temp_table_as": NO_TEMPORARY,
     "cross_schema_fk_reflection": NO_SCHEMAS,
     "datetime_interval": NO_TYPE,
     "datetime_timezone": AS_TEXT,
@@ -74,7 +73,6 @@ UNSUPPORTED = {
     "fetch_percent": NO_SYNTAX,
     "fetch_ties": NO_SYNTAX,
     "foreign_keys_reflect_as_index": "SQLite makes no index for a foreign key",
-    "has_temp_table": NO_TEMPORARY,
     "identity_columns": NO_SYNTAX,
     "identity_columns_standard": NO_SYNTAX,
     "implicitly_named_constraints": "SQLite names no constraint by itself",
@@ -100,12 +98,7 @@ UNSUPPORTED = {
     "supports_bitwise_xor": NO_SYNTAX,
     "supports_distinct_on": NO_SYNTAX,
     "table_value_constructor": NO_SYNTAX,
-    "temp_table_comment_reflection": NO_TEMPORARY,
-    "temp_table_names": NO_TEMPORARY,
-    "temp_table_reflect_indexes": NO_TEMPORARY,
-    "temp_table_reflection": NO_TEMPORARY,
-    "temporary_tables": NO_TEMPORARY,
-    "temporary_views": NO_TEMPORARY,
+    "temp_table_comment_reflection": NO_COMMENTS,
     "time_timezone": AS_TEXT,
     "timestamp_microseconds_implicit_bound": AS_TEXT,
     "unique_constraints_reflect_as_index": NOT_REFLECTED,

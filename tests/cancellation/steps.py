@@ -67,6 +67,11 @@ def _fragments(number):
             *(COMMIT, execute("BEGIN"), execute(TOTALS, 5), execute("SAVEPOINT a"), execute(TOTALS, 6)),
             *(insert, execute("ROLLBACK TO a"), insert, COMMIT, execute("BEGIN"), execute(TOTALS, 7), COMMIT),
         ],
+        "temporary table": [
+            *(execute("CREATE TEMP TABLE IF NOT EXISTS copy AS SELECT n FROM item"), COMMIT),
+            *(execute("INSERT INTO copy VALUES (?)", number), execute("SELECT * FROM copy"), COMMIT),
+            *(execute("INSERT INTO item(n) SELECT sum(n) FROM copy"), execute("DROP TABLE copy"), COMMIT),
+        ],
         "rollback": [insert, ROLLBACK],
         "conflict": [insert, execute("INSERT OR ROLLBACK INTO item(id) VALUES (1)")],
         "foreign key": [*(execute("INSERT INTO child VALUES (999)"), COMMIT), execute("DELETE FROM child")],
@@ -74,7 +79,8 @@ def _fragments(number):
     }
 
 
-PATHS = tuple(_fragments(0))
+TEMPORARY_PATH = "temporary table"  # it needs a current server and a stable leader
+PATHS = tuple(path for path in _fragments(0) if path != TEMPORARY_PATH)
 
 
 def program_for_paths(paths, seed):

@@ -63,6 +63,13 @@ def test_an_interruption_at_each_wait_of_a_path_is_harmless(targets, target, kin
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("target", "kind", "level"), [*product(("server", "embedded"), KINDS[:2], LEVELS)])
+def test_an_interruption_leaves_temporary_tables_consistent_with_the_database(targets, target, kind, level):
+    with closing(InterruptionChecker(targets[target], kind)) as checker:
+        checker.run_every_point(steps.program_for_paths([steps.TEMPORARY_PATH], seed=1), level, seed=1)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_interruptions_are_harmless_on_released_servers(commit):
     paths = ("large value", "executemany", "script", "stream", "rollback")
