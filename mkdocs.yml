@@ -72,6 +72,7 @@ nav:
       - sql-shell.md
       - django.md
       - libraries.md
+      - sql-extensions.md
       - embedding.md
       - sql-over-http.md
       - change-data-capture.md

@@ -189,3 +189,12 @@ def parse_pragma(sql: str) -> tuple[str, str | None]:
         del words[:2]
     value = words[2].strip("'\"") if len(words) > 2 else None
     return (words[0] if words else ""), value
+
+
+# Servers with loadable extensions define this SQL function. It maps a name to a version, or to NULL.
+EXTENSION_VERSION_FUNCTION = "dqlite_extension_version"
+
+
+def extension_name(path: str) -> str:
+    """Return the name of the loadable extension at ``path``: the file's name without suffixes and ``lib``."""
+    return re.split(r"[/\\]", path)[-1].partition(".")[0].removeprefix("lib")

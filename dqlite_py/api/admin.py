@@ -17,6 +17,7 @@ from dqlite_py.errors import NoLeader, ReadInterrupted
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.replica.replica import Replica
+from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
@@ -71,6 +72,8 @@ class AdminHandlers:
             ],
             standing_learners=[item.id for item in replica.members() if item.stays_learner],
             sqlite=replica.sqlite_versions().get(replica.member_id, ""),
+            sql_extensions=replica.sql_extensions.versions,
+            sql_extension_mismatches=confirmed_mismatches(replica),
             last_log_index=replica.status().last_index,
             backup_destinations=backup_health.assess_backups(self.backups, replica),
             backup_clock_error=self.backups.clock_error,
@@ -103,6 +106,8 @@ class AdminHandlers:
         # SQLite versions format numbers as text differently, so an index on such text can look
         # damaged to another version. Index problems count only with the leader's version.
         has_leader_version = versions.get(leader_id, "") in {"", versions.get(self.replica.member_id, "")}
+        # The same applies to the functions of extensions.
+        has_leader_version &= not any(mismatch.versions_differ for mismatch in self.replica.sql_extension_mismatches())
         return pb.CheckResponse(
             databases=[
                 pb.CheckedDatabase(

@@ -27,6 +27,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.admin_pb2 import BackupDestination
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.stats import ReplicaStats
+from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.system.tls.expiry import CRL, ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.watch.hub import WatchHub
@@ -188,6 +189,7 @@ def _databases(replica: Replica) -> MetricGetters:
     return {
         "dqlite_databases": lambda: len(listed()),
         "dqlite_databases_size_in_bytes": lambda: sum(database.size_bytes for database in listed()),
+        "dqlite_sql_extension_mismatches": lambda: len(confirmed_mismatches(replica)),
     }
 
 

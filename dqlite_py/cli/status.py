@@ -120,6 +120,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "behind_entries": max(max_commit_index(view) - status.raftAppliedIndex, 0),
         "certificate_ends": None if shown is None else format_date(shown.ends_s),
         "sqlite_version": report.description.sqlite,
+        "sql_extensions": dict(report.description.sql_extensions),
         "last_log_index": report.last_log_index,
         "backups": [_backup_row(destination) for destination in report.description.backup_destinations],
         "backup_clock_error": report.description.backup_clock_error or None,

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 
 from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
+from dqlite_py.client.extensions import require_extension
 from dqlite_py.client.feed import AsyncFeed, Feed
 from dqlite_py.client.progress import with_progress_handler
 from dqlite_py.client.restore import temporary_database_copy
@@ -454,13 +455,20 @@ class Connection(ConnectionProperties):
         self._progress_handler = handler
 
     def enable_load_extension(self, enable: bool, /) -> None:
-        """Do nothing, because ``load_extension`` raises NotSupportedError in either case."""
+        """Do nothing, because ``load_extension`` loads no code."""
         del enable
         self._require_open()
 
-    load_extension = _unsupported(
-        "load_extension", f"FTS5, R*Tree and JSON are built in. For others, {_USE_BACKUP_HINT}"
-    )
+    def load_extension(self, path: str | os.PathLike[str], /, *, entrypoint: str | None = None) -> None:
+        """Check that the operator has installed an extension with this file's name on the server.
+
+        The file is not read, and ``entrypoint`` is not used. Raises NotSupportedError if the server
+        has no such extension.
+        """
+        del entrypoint
+        self._require_open()
+        self.run(require_extension(self.session, os.fspath(path)))
+
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
     setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}. Use PRAGMA foreign_keys to enforce foreign keys")
     serialize = _unsupported("serialize", _USE_BACKUP_HINT)

@@ -88,7 +88,8 @@ def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[In
     """
     if is_witness:
         reason = "a witness serves no clients"
-        given = [sources.find(name) for name in ("listen-client-urls", "advertise-client-urls", "cluster-name")]
+        names = ("listen-client-urls", "advertise-client-urls", "cluster-name", "sql-extension")
+        given = [sources.find(name) for name in names]
     else:
         reason, given = "it applies only with --witness", [sources.find("witness-log-mib")]
     return [IneffectiveSettingNotice(one.source, reason) for one in given if one is not None]

@@ -236,6 +236,14 @@ class LimitConfig:
         placeholder="BYTES",
         default_text="an eighth of the machine's or cgroup's memory, at most 256 MiB",
     )
+    sql_extensions: tuple[str, ...] = setting(
+        "sql-extension",
+        parsing.parse_names,
+        "",
+        "Comma-separated files of SQLite extensions to load into SQL databases. Use the same on all servers.",
+        placeholder="FILES",
+        topic=Topic.MEMBER,
+    )
     sql_idle_timeout_s: float = setting(
         "sql-idle-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),

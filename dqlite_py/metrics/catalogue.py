@@ -157,6 +157,7 @@ METRIC_FAMILIES: Mapping[str, MetricFamily] = {
     "dqlite_leases": _gauge("Active leases. Only the leader exports this metric."),
     "dqlite_databases": _gauge("Number of SQL databases, excluding the etcd keyspace."),
     "dqlite_databases_size_in_bytes": _gauge("Total size of the SQL databases in bytes."),
+    "dqlite_sql_extension_mismatches": _gauge("SQL extensions that some member lacks or has in another version."),
     "dqlite_webhooks": _gauge(
         "Number of webhooks, by the result of their last attempt: ok, connection, tls, timeout, response, server "
         "or stopped.",

@@ -111,6 +111,26 @@ Global___DescribeRequest: _TypeAlias = DescribeRequest  # noqa: Y015
 class DescribeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SqlExtensionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     VERSION_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
@@ -122,6 +142,8 @@ class DescribeResponse(_message.Message):
     DISKS_FIELD_NUMBER: _builtins.int
     AUTH_ENABLED_FIELD_NUMBER: _builtins.int
     DATABASES_NEAR_QUOTA_FIELD_NUMBER: _builtins.int
+    SQL_EXTENSIONS_FIELD_NUMBER: _builtins.int
+    SQL_EXTENSION_MISMATCHES_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
@@ -156,6 +178,14 @@ class DescribeResponse(_message.Message):
         """The SQL databases that use more than 80% of their size quota."""
 
     @_builtins.property
+    def sql_extensions(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The versions of the member's loadable SQL extensions, by name."""
+
+    @_builtins.property
+    def sql_extension_mismatches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A description of each extension that some member lacks or has in another version."""
+
+    @_builtins.property
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[_webhook_pb2.WebhookStatus]: ...
     def __init__(
         self,
@@ -171,11 +201,13 @@ class DescribeResponse(_message.Message):
         disks: _abc.Iterable[Global___DiskSpace] | None = ...,
         auth_enabled: _builtins.bool | None = ...,
         databases_near_quota: _abc.Iterable[Global___DatabaseUsage] | None = ...,
+        sql_extensions: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        sql_extension_mismatches: _abc.Iterable[_builtins.str] | None = ...,
         webhooks: _abc.Iterable[_webhook_pb2.WebhookStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -69,6 +69,7 @@ class PeerIdentity:
     peer_urls: tuple[str, ...] = ()  # its advertised URLs, even if the member list differs
     versions: VersionRange = SUPPORTED_VERSIONS
     sqlite_version: str = ""
+    sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
     former_cluster_ids: frozenset[int] = frozenset()
     """The clusters from which a reset created this one. Their members get removal notices."""
 
@@ -84,6 +85,7 @@ class PeerInfo:
     product_version: str = ""
     peer_urls: tuple[str, ...] = ()
     sqlite_version: str = ""  # empty if the peer's release does not send it
+    sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
 
 
 @dataclass(frozen=True, slots=True)

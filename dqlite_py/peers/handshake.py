@@ -233,7 +233,8 @@ class Handshaker:
             if available_bytes >= 0:
                 urls.append(url)
         own = self.identity
-        return {"product": own.product_version, "sqlite": own.sqlite_version, "peer_urls": urls}
+        fields = {"product": own.product_version, "sqlite": own.sqlite_version, "peer_urls": urls}
+        return fields | ({"sql_extensions": dict(own.sql_extensions)} if own.sql_extensions else {})
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Validate a connecting member's first handshake frame; return the error, or None.
@@ -337,7 +338,9 @@ def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
     match extensions if version >= FeatureVersion.PEER_INFO else {}:
         case {"product": str(product), "peer_urls": list(urls)}:
             dialled = tuple(url for url in urls if _is_dialable(url))
-            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")))
+            sql_extensions = _extensions([extensions.get("sql_extensions")])
+            versions = {str(name): str(reported) for name, reported in sql_extensions.items()}
+            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")), versions)
         case _:
             return PeerInfo(version)
 

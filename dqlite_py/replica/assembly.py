@@ -55,6 +55,7 @@ from dqlite_py.replica.write.routing import LeaderRouter
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.seams import Clock, Disk, Network, Random, WorkerFactory
 from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 
 _CONTEXT_PREFIX_BYTES = 8
 
@@ -101,6 +102,7 @@ class ReplicaSettings:
     extra_peer_urls: Mapping[str, Sequence[str]] = field(default_factory=dict)
     peer_versions: VersionRange = SUPPORTED_VERSIONS  # the supported versions of the peer protocol
     former_clusters: frozenset[int] = frozenset()  # see ``PeerIdentity``
+    sql_extensions: Extensions = NO_EXTENSIONS
 
 
 async def assemble_replica(
@@ -118,7 +120,14 @@ async def assemble_replica(
     files = FileWorker(world.workers.create_worker("files"), datadir.path)
     file_disk = world.file_disk or world.disk
     seams = DatabaseSeams(
-        world.disk, file_disk, world.workers, world.clock, machine_for, settings.warn, world.open_main_file
+        world.disk,
+        file_disk,
+        world.workers,
+        world.clock,
+        machine_for,
+        settings.warn,
+        world.open_main_file,
+        settings.sql_extensions,
     )
     recovered = await recover_state(datadir, seams, log_worker, files, settings.limits, settings.storage_limits)
     if recovered.storage.torn_tail_bytes:  # pragma: no cover - torn log write
@@ -203,6 +212,7 @@ class ReplicaComponents:
             settings.peer_versions,
             former_cluster_ids=settings.former_clusters,
             sqlite_version=SQLITE_VERSION,
+            sql_extensions=settings.sql_extensions.versions,
         )
         self.transport = transport = PeerTransport(
             self.seams.network,

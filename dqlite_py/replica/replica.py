@@ -20,10 +20,12 @@ from dqlite_py.replica.contract import DatabaseCopy, Member, ReplicaStatus, SqlC
 from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
+from dqlite_py.replica.network.extension_match import find_mismatches
 from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
 from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.extensions import Extensions, Mismatch
 
 T = TypeVar("T")
 
@@ -224,6 +226,18 @@ class Replica:
         known = {member_id: one.sqlite_version for member_id, one in peer_infos.items()}
         known[self.member_id] = SQLITE_VERSION
         return {member.id: known.get(member.id, "") for member in self.members()}
+
+    @property
+    def sql_extensions(self) -> Extensions:
+        """The loadable extensions of this member's user databases."""
+        return self._components.settings.sql_extensions
+
+    def sql_extension_mismatches(self) -> list[Mismatch]:
+        """Compare the extensions that the members reported when last connected. Any thread may call this."""
+        known = {member_id: info.sql_extensions for member_id, info in self._components.transport.peer_infos().items()}
+        known[self.member_id] = self.sql_extensions.versions
+        servers = (member for member in self.members() if not member.is_witness)
+        return find_mismatches([(member.name or f"{member.id:x}", known.get(member.id)) for member in servers])
 
     def common_protocol_version(self) -> int:
         """Return the highest peer protocol version that all members reported when last connected.

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from random import SystemRandom
 from typing import Any
 
@@ -22,11 +23,14 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
+from dqlite_py.server.extension_files import load_extensions
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.ports import ServerPorts
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.startup import MemberStartupResult, open_or_join_cluster
+from dqlite_py.sql.extension_monitor import log_mismatches
 from dqlite_py.sql.machine import SqlMachine
+from dqlite_py.sqlite.extensions import Extensions
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import SyncTimingDisk
 from dqlite_py.system.network import TcpNetwork
@@ -85,6 +89,7 @@ async def _build_and_run(
     """Build the server's components in dependency order, and run the server."""
     if config.join.witness:
         raise StartRefused(reason="a witness cannot be embedded; run it with `dqlite-py server --witness`")
+    extensions = load_extensions(config.limits.sql_extensions)  # first, so that a bad path changes nothing
     membership = await open_or_join_cluster(config, disk, counters.count_tls_failure, stop)
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     network = TcpNetwork(membership.tls.peer_tls, reuse_port=config.serving.reuse_port)
@@ -92,13 +97,16 @@ async def _build_and_run(
     machine = EtcdStateMachine()
     limits = _replica_limits(config, host.direct_readers)
     try:
-        settings = _replica_settings(config, membership, limits)
+        settings = _replica_settings(config, membership, limits, extensions)
         with preserve_log_mtime(membership.datadir.raft_path):
             parts = await assemble_replica(membership.datadir, machine, seams, settings)
         if membership.token.former is not None:
             parts.transport.accept_former_secret(membership.token.former.key)
         replica = Replica(parts)
+        extensions.mismatches = replica.sql_extension_mismatches
         services = ServerServices(config, membership, replica, machine, seams, limits)
+        if extensions.installed:
+            services.background_tasks.append(partial(log_mismatches, replica))
         _serve_enrollment(config, membership, replica, machine)
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         server = Server(config, membership, replica, services, ports, host)
@@ -136,7 +144,9 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
     )
 
 
-def _replica_settings(config: ServerConfig, membership: MemberStartupResult, limits: ReplicaLimits) -> ReplicaSettings:
+def _replica_settings(
+    config: ServerConfig, membership: MemberStartupResult, limits: ReplicaLimits, extensions: Extensions
+) -> ReplicaSettings:
     peer_urls = config.member.advertise_peer_urls
     return ReplicaSettings(
         secret=membership.token.key,
@@ -152,6 +162,7 @@ def _replica_settings(config: ServerConfig, membership: MemberStartupResult, lim
         peer_urls=() if peer_urls == DEFAULT_PEER_URLS else peer_urls,
         extra_peer_urls=dict(config.join.initial_cluster),
         former_clusters=membership.former_cluster_ids,
+        sql_extensions=extensions,
     )
 
 

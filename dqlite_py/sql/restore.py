@@ -209,7 +209,7 @@ class RestoreService:
         """Replace the database with the upload; return the new version."""
         limit_s = self._limits.write_cpu_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
         cpu_deadline = upload.cpu_deadline = CpuDeadline(0, limit_s, tenant=upload.tenant.name)
-        image = RestoreImage(upload.scratch, cpu_deadline.is_expired, cpu_deadline)
+        image = RestoreImage(upload.scratch, cpu_deadline.is_expired, cpu_deadline, self._replica.sql_extensions)
 
         def prepare() -> int:
             cpu_deadline.start()

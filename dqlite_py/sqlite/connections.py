@@ -12,6 +12,7 @@ from typing import Final, Protocol
 import apsw
 
 from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed, DqliteError, InvariantBroken, StatementFailed
+from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.checksums import DamagedPageError
@@ -37,16 +38,30 @@ def open_unconfigured(vfs: RegisteredVFS, path: str) -> apsw.Connection:
 
 
 def open_configured(
-    vfs: RegisteredVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool, journal_mode: str = "wal"
+    vfs: RegisteredVFS,
+    path: str,
+    *,
+    cache_kib: int,
+    query_only: bool,
+    foreign_keys: bool,
+    journal_mode: str = "wal",
+    extensions: Extensions = NO_EXTENSIONS,
 ) -> apsw.Connection:
     """Open and configure a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
 
     The connection never checkpoints automatically. It has read the schema, so its WAL is open.
     ``foreign_keys`` is only the default; ``StatementRunner`` sets it for each client. Raises
     InvariantBroken if a setting did not take effect.
+
+    The connection has ``extensions``, unless they make the schema invalid. That happens if a file
+    that was restored before their installation calls one of their functions in another way.
     """
     connection = open_unconfigured(vfs, path)
     try:
+        extensions.load_into(connection)
+        if extensions.installed and _is_schema_malformed(connection):
+            connection.close()
+            connection = open_unconfigured(vfs, path)
         _configure(connection, cache_kib, query_only=query_only, foreign_keys=foreign_keys)
         if connection.execute("PRAGMA journal_mode").fetchall() != [(journal_mode,)]:
             raise InvariantBroken(detail=f"the database file is not in {journal_mode.upper()} mode")
@@ -54,6 +69,19 @@ def open_configured(
         connection.close()  # a retained traceback would keep it open, and the wal-index too
         raise
     return connection
+
+
+def _is_schema_malformed(connection: apsw.Connection) -> bool:
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+    connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+    connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
+    try:
+        connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
+    except apsw.CorruptError as error:
+        if "malformed database schema" not in str(error):
+            raise
+        return True
+    return False
 
 
 def _configure(connection: apsw.Connection, cache_kib: int, *, query_only: bool, foreign_keys: bool) -> None:

@@ -22,6 +22,7 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, TransactionWriteBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
 from dqlite_py.sqlite.connections import open_configured, open_unconfigured, translate_error, translate_open_error
+from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, ReadSnapshots, SnapshotMemory
@@ -124,6 +125,7 @@ class Database:
         large_commit_bytes: int = UNLIMITED_BYTES,
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
+        extensions: Extensions = NO_EXTENSIONS,
     ) -> None:
         """Lock the database file and start with an empty WAL. ``page_size`` is in bytes.
 
@@ -138,6 +140,7 @@ class Database:
         """
         self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
+        self._extensions = extensions
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_commit_bytes // page_size
         self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
@@ -280,11 +283,13 @@ class Database:
     def _connect_all(self) -> OpenConnections:
         """Open the writer and all readers, or none of them. Raises apsw.Error."""
         path, clock = self.path, self._clock
-        configure = partial(open_configured, foreign_keys=self._enforces_foreign_keys)
+        configure = partial(open_configured, foreign_keys=self._enforces_foreign_keys, extensions=self._extensions)
         with ExitStack() as cleanup:
 
-            def reader() -> apsw.Connection:
-                connection = configure(self._vfs, path, cache_kib=self._reader_cache_kib, query_only=True)
+            def reader(extensions: Extensions = self._extensions) -> apsw.Connection:
+                connection = configure(
+                    self._vfs, path, cache_kib=self._reader_cache_kib, query_only=True, extensions=extensions
+                )
                 cleanup.callback(connection.close)
                 return connection
 
@@ -294,9 +299,9 @@ class Database:
             cleanup.callback(writers.close)
             runner = BatchRunner(writers, self._wal, self._index, path, self._max_memory_frames)
             readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
-            connections = OpenConnections(
-                writers, runner, readers, ReaderPool([reader()], clock, path), self._snapshots
-            )
+            # An extension's code cannot be interrupted, so it must not run on the event loop.
+            loop_reader = ReaderPool([reader(NO_EXTENSIONS)], clock, path)
+            connections = OpenConnections(writers, runner, readers, loop_reader, self._snapshots)
             cleanup.pop_all()
             return connections
 

@@ -23,6 +23,7 @@ import apsw
 
 from dqlite_py.errors import SnapshotLost
 from dqlite_py.sqlite.connections import open_configured
+from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.positions import WalPin, WalPosition
 from dqlite_py.sqlite.readers import PROGRESS_CHECK_STEPS, is_read_cancelled, run_in_read_transaction
 from dqlite_py.vfs.checksums import DamagedPageError
@@ -225,6 +226,7 @@ class ReadSnapshots:
                 query_only=True,
                 foreign_keys=self.enforces_foreign_keys,
                 journal_mode="delete",
+                extensions=extensions_of(session),
             )
         except BaseException:
             vfs.unregister()

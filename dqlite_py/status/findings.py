@@ -210,6 +210,7 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
     result += _certificates(now, now_s)
     result += backup_findings((_label(now, one), one.description) for one in now.reports)
     result += _versions(now)
+    result += _sql_extensions(now)
     return by_severity(result)
 
 
@@ -655,6 +656,14 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
         parts = "; ".join(f"{version} on {_joined(names)}" for version, names in names_by_version.items())
         remedy = "finish the rolling upgrade (see docs/upgrading.md)"
         yield Finding(f"members run different versions: {parts}", remedy, is_about_other_member=True)
+
+
+def _sql_extensions(now: ClusterView) -> Iterator[Finding]:
+    """Yield a finding if the members have different SQL extensions."""
+    reported = (report.description.sql_extension_mismatches for report in now.reports)
+    if mismatches := max(reported, key=len, default=()):
+        problem = f"members have different SQL extensions: {printable('; '.join(mismatches))}"
+        yield Finding(problem, "start all servers with the same `--sql-extension`", is_about_other_member=True)
 
 
 def _certificates(now: ClusterView, now_s: float) -> Iterator[Finding]:

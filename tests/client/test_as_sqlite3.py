@@ -393,7 +393,7 @@ def test_a_database_is_dumped_and_copied(driver: Driver, connection: Any) -> Non
 def test_unsupported_local_features_suggest_an_alternative(driver: Driver, connection: Any) -> None:
     if driver.kind != "sync":
         not_applicable("sqlite3 has it, the twin has no such method")
-    with pytest.raises(sqlite3.NotSupportedError, match=r"backup\(\)"):
+    with pytest.raises(sqlite3.NotSupportedError, match="--sql-extension"):
         connection.load_extension("spellfix")
     assert connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) == 32_766
     assert connection.total_changes == 2

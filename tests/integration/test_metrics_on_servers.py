@@ -78,6 +78,7 @@ DAMAGED = dict.fromkeys(
 OF_WITNESSES = dict.fromkeys(
     ("dqlite_witness_covers_servers", "dqlite_witness_log_entries"), "tests/integration/test_witness.py"
 )
+OF_EXTENSIONS = {"dqlite_sql_extension_mismatches": "tests/integration/test_sql_extensions_on_servers.py"}
 OF_REQUESTS = (
     "etcd_mvcc_put_total",
     "etcd_mvcc_delete_total",
@@ -451,4 +452,12 @@ def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> No
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")
-    assert set(METRIC_FAMILIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *OF_WEBHOOKS, *DAMAGED, *OF_WITNESSES}
+    assert set(METRIC_FAMILIES) - MOVED == {
+        *BRIEF,
+        *SCHEDULED,
+        *OF_BACKUPS,
+        *OF_WEBHOOKS,
+        *DAMAGED,
+        *OF_WITNESSES,
+        *OF_EXTENSIONS,
+    }

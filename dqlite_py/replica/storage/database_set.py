@@ -36,6 +36,7 @@ from dqlite_py.replica.storage.partial_transactions import PartialTransactionFil
 from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
 from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
 from dqlite_py.vfs.overflow import WalOverflow
@@ -61,6 +62,7 @@ class DatabaseSeams:
     machine_for: Callable[[DatabaseRecord], StateMachine]
     warn: Callable[[str, dict[str, Any]], None]
     open_main_file: Callable[..., Any] | None = None
+    extensions: Extensions = NO_EXTENSIONS  # for user databases
 
 
 class DatabaseSet:
@@ -317,6 +319,7 @@ class DatabaseSet:
             overflow=WalOverflow(self._overflow_disk, f"{path}-overflow"),
             temporary=self._temporary_files(record),
             checksums=checksums,
+            extensions=NO_EXTENSIONS if record.name == PRIMARY_DATABASE else seams.extensions,
             large_commit_bytes=self._limits.multi_part_threshold_bytes,
             **({} if machine.has_derived_state else _SMALL_CACHES),
         )

@@ -19,6 +19,7 @@ from dqlite_py.sqlite.user import django_functions
 from dqlite_py.sqlite.user.change_log import RETENTION_QUERY, ChangeLog
 from dqlite_py.sqlite.user.connection_limits import ConnectionLimits
 from dqlite_py.sqlite.user.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
+from dqlite_py.sqlite.user.extension_guard import ExtensionGuard
 from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
 from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
 from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
@@ -234,6 +235,7 @@ class Authorizer:
         self._writes = 0  # write operations seen while compiling the statement
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
+        self.extensions = ExtensionGuard(connection)
         self.limits = ConnectionLimits(connection, self)
         self.enabled = False
         self.call_count = 0  # authorizer calls for users' statements
@@ -283,7 +285,9 @@ class Authorizer:
         """Update the cached facts about the schema, and the limits derived from it, if it changed."""
         was_enabled, self.enabled = self.enabled, False
         try:
-            self.limits.refresh_schema(self._schema.refresh(connection))
+            token = self._schema.refresh(connection)
+            self.limits.refresh_schema(token)
+            self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
         finally:
             self.enabled = was_enabled
 
@@ -361,6 +365,8 @@ class Authorizer:
             return apsw.SQLITE_OK
         self.call_count += 1
         refusal = self._denial(operation, first or "", second or "", database)
+        if self.extensions.protected and not refusal:
+            refusal = self.extensions.shadow_denial(operation, first or "", second or "", self.sql, source)
         if refusal:
             self.denial_reason = refusal
             return apsw.SQLITE_DENY
@@ -400,6 +406,8 @@ class Authorizer:
             return "" if self.allows_savepoints else NO_SAVEPOINTS_MESSAGE
         if operation in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
             return _ATTACH
+        if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() in self.extensions.modules:
+            return "" if database == "main" else f"a virtual table of the extension module {second} cannot be temporary"
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
             return f"the virtual table module {second} is not supported on a replicated database"
         if operation in _DEFINITIONS and (name := self._new_name(operation, first)) in RESERVED_TABLE_NAMES:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 import msgpack
 
+from dqlite_py.sqlite.user.extension_guard import extension_backing_tables
 from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqltext import SPACES_AND_COMMENTS, quote_identifier, statement_pattern
 
@@ -407,6 +408,8 @@ class ChangeLog:
     def _load_tables(self) -> None:
         execute = self._connection.execute
         listed = sorted(list_main_tables(self._connection))
+        backing = extension_backing_tables(self._connection)
+        listed = [(name, "shadow" if name.lower() in backing else kind, without) for name, kind, without in listed]
         shadows = {name for name, kind, _ in listed if kind == "shadow"}
         for kind, name, table, sql in execute(_OBJECTS):
             if table not in shadows:

@@ -148,6 +148,11 @@ def mentions_any_name(sql: str, names: AbstractSet[str]) -> bool:
     return not names.isdisjoint(map(_key, tokenize(sql)))
 
 
+def mentions_name(sql: str, name: str) -> bool:
+    """Return whether a token of ``sql`` is ``name``, ignoring case and quotes."""
+    return _key(name) in _key(sql) and mentions_any_name(sql, {_key(name)})
+
+
 def _key(name: str) -> str:
     """Return a SQL identifier in lower case and without quotes, for comparing names."""
     return name.lower().translate(_NO_QUOTES)

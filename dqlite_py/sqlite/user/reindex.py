@@ -21,6 +21,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION, views_disabled
+from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
 
@@ -159,7 +160,7 @@ def write_version_stamp(session: Connection) -> None:
     All indexes must already be correct for this version.
     """
     current = [name for (name,) in session.execute(_STAMPS)]
-    wanted = [VERSION_STAMP_PREFIX + SQLITE_VERSION] if version_dependent_indexes(session) else []
+    wanted = [_version_stamp(session)] if version_dependent_indexes(session) else []
     if current != wanted:
         for name in current:
             session.execute(f"DROP TABLE {quote_identifier(name)}")
@@ -169,7 +170,12 @@ def write_version_stamp(session: Connection) -> None:
 
 def has_current_version_stamp(session: Connection) -> bool:
     """Return whether the schema records that this SQLite version built the database's indexes."""
-    return [name for (name,) in session.execute(_STAMPS)] == [VERSION_STAMP_PREFIX + SQLITE_VERSION]
+    return [name for (name,) in session.execute(_STAMPS)] == [_version_stamp(session)]
+
+
+def _version_stamp(session: Connection) -> str:
+    """Return the stamp of this SQLite version and its extensions, whose functions an index may call."""
+    return VERSION_STAMP_PREFIX + SQLITE_VERSION + extensions_of(session).version_suffix
 
 
 class DroppedIndex(NamedTuple):

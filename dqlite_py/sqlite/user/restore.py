@@ -20,6 +20,7 @@ from typing import Final
 import apsw
 
 from dqlite_py import sqltext
+from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqlite.user import btrees, reindex
@@ -124,13 +125,17 @@ class RestoreImage:
     """
 
     def __init__(
-        self, files: ScratchFiles, is_over: Callable[[], bool], deadline: StatementDeadline | None = None
+        self,
+        files: ScratchFiles,
+        is_over: Callable[[], bool],
+        deadline: StatementDeadline | None = None,
+        extensions: Extensions = NO_EXTENSIONS,
     ) -> None:
         """Set up a restore that works on the temporary ``files``.
 
         The work is interrupted when ``is_over`` returns True or ``deadline`` passes.
         """
-        self._deadline = deadline
+        self._deadline, self._extensions = deadline, extensions
         self._files = files
         self._is_over = is_over
 
@@ -141,6 +146,10 @@ class RestoreImage:
         Any internal ``_dqlite_`` tables in the upload are left out. The upload is then deleted.
         Returns the size of the new file in bytes. Raises StatementError.
         """
+        for mismatch in self._extensions.mismatches():
+            if mismatch.name not in self._extensions.versions:  # its members might find the schema malformed
+                reason = f"the leader lacks the extension {mismatch.description}"
+                raise restore_error(apsw.SQLITE_ERROR, reason, "Start all servers with the same --sql-extension")
         with as_restore_errors():
             header = self._check_header()
             with self._connect(UPLOAD_FILE) as source:
@@ -272,6 +281,7 @@ class RestoreImage:
             with as_restore_errors():
                 connection = apsw.Connection(name, flags=flags, vfs=vfs.vfs_name)
                 connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+                self._extensions.load_into(connection)
                 limits = Authorizer.for_connection(connection).limits
                 execution = limits.supervise_internal_work(self._deadline)
                 connection.set_progress_handler(partial(self._should_stop, execution), _PROGRESS_STEPS)

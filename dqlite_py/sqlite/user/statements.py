@@ -315,7 +315,7 @@ class StatementRunner:
             if counts and result.may_have_written:
                 self._count(result)
             if self._schema_bytes is not None:
-                self._require_small_schema(self._schema_bytes)
+                self._check_schema_change(sql, self._schema_bytes)
             if self._continues_on_error:  # each run acts as a transaction of its own
                 self._require_foreign_keys()
             if self._in_savepoint:
@@ -388,6 +388,14 @@ class StatementRunner:
             columns = sum(table is None for _, _, _, table, _ in cursor.description_full)
         if constant_bytes * columns > STATEMENT_SUPERVISOR.budget_bytes:
             raise self._row_too_large()
+
+    def _check_schema_change(self, sql: str, before_bytes: int) -> None:
+        """Refuse a new schema that exceeds a limit, or needs an extension that some member lacks."""
+        guard = self._authorizer.extensions
+        before_token = guard.schema_token
+        self._require_small_schema(before_bytes)
+        if guard.schema_token != before_token and (reason := guard.schema_denial(sql)):
+            raise self._error(apsw.SQLITE_ERROR, reason)
 
     def _require_small_schema(self, before_bytes: int) -> None:
         """Refuse a statement that has made the schema too large or too deep."""
@@ -488,6 +496,8 @@ class StatementRunner:
         self._authorizer.refresh_schema(self._connection)
         if not self._authorizer.has_virtual_tables or "_" not in table:
             return False
+        if table.lower() in self._authorizer.extensions.protected:
+            return True
         shadows = (name for name, kind, _ in list_main_tables(self._connection) if kind == "shadow")
         return fold_case(table) in map(fold_case, shadows)
 
@@ -566,6 +576,10 @@ class StatementRunner:
                 raise self._error(
                     apsw.SQLITE_AUTH, "the statement returns rows, but this user has no read permission on the database"
                 )
+            if not cursor.is_readonly and (
+                reason := self._authorizer.extensions.write_denial(self._authorizer.table_access.object_names)
+            ):
+                raise self._error(apsw.SQLITE_ERROR, reason)
             if self._undoes_each and not cursor.is_readonly:
                 self._run_internal("SAVEPOINT statement")
                 self._in_savepoint = True
@@ -704,7 +718,8 @@ class StatementRunner:
         # SQLite's text implies it could work elsewhere.
         if _VACUUMS.match(sql) and "within a transaction" in str(error):
             return self._error(code, _VACUUM_INTO, at)
-        return self._error(code, self._authorizer.limits.statement_limits.explain_error(original(str(error))), at)
+        message = self._authorizer.extensions.explain(original(str(error)))
+        return self._error(code, self._authorizer.limits.statement_limits.explain_error(message), at)
 
 
 def _row_bytes(row: Row) -> int:

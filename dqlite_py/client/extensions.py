@@ -1,0 +1,25 @@
+"""The driver's ``load_extension``, which only checks that the servers have an extension."""
+
+from __future__ import annotations
+
+from dqlite_py import sqltext
+from dqlite_py.client import exceptions
+from dqlite_py.client.session import DriverSession
+
+
+async def require_extension(session: DriverSession, path: str) -> None:
+    """Raise NotSupportedError unless the connected server has an extension with this file's name."""
+    name = sqltext.extension_name(path)
+    sql = f"SELECT {sqltext.EXTENSION_VERSION_FUNCTION}(CAST(x'{name.encode().hex()}' AS TEXT))"
+    outside_transaction = DriverSession(session.settings.with_changes(autocommit=True), session.servers)
+    try:
+        ((version,),) = await (await outside_transaction.execute(sql, (), "local")).fetch()
+    except exceptions.OperationalError as error:
+        if not str(error).startswith("no such function"):
+            raise
+        version = None  # the server has no extensions
+    if version is None:
+        raise exceptions.NotSupportedError(
+            f"load_extension() cannot load code into a server, and the server has no extension named {name}: "
+            "start all servers with --sql-extension"
+        )
