@@ -16,6 +16,7 @@ from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.errors import NoLeader, ReadInterrupted
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
+from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.system.tls.expiry import CertificateValidity
@@ -44,17 +45,32 @@ class AdminHandlers:
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
 
-        These calls need no quorum, and even a Raft learner serves them.
+        Except for TransferLeadership, these calls need no quorum, and even a Raft learner serves them.
         """
-        return [
+        local = [
             make_route(f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=True)
             for name, handler, access in (
                 ("Describe", self._describe, Access.USER_LOCAL),
                 ("Overview", self._overview, Access.USER_LOCAL),
                 ("Check", self._check, Access.ROOT_LOCAL),
+                ("Checkpoint", self._checkpoint, Access.ROOT_LOCAL),
                 ("Snapshot", self._snapshot, Access.ROOT_LOCAL),
             )
         ]
+        return [*local, make_route("/dqlite.v1.Admin/TransferLeadership", self._transfer_leadership, Access.ROOT)]
+
+    async def _checkpoint(self, _request: pb.CheckpointRequest, _call: CallContext) -> pb.CheckpointResponse:
+        """Checkpoint all databases of this member. Raises CopyRefused if the disk is full."""
+        await self.replica.checkpoint()
+        return pb.CheckpointResponse()
+
+    async def _transfer_leadership(
+        self, request: pb.TransferLeadershipRequest, _call: CallContext
+    ) -> pb.TransferLeadershipResponse:
+        """Transfer leadership. Raises BadLeaderTransferee, or OutcomeUnknown after a timeout."""
+        await self.replica.read_barrier()  # a deposed leader would accept itself as the target
+        await self.replica.transfer_leadership(request.member_id)
+        return pb.TransferLeadershipResponse()
 
     async def _describe(self, _request: pb.DescribeRequest, call: CallContext) -> pb.DescribeResponse:
         """Return details of this member that etcd's Status call lacks, such as its peer
@@ -64,6 +80,7 @@ class AdminHandlers:
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
             others=_peer_messages(replica),
+            members=map(_listed_member, replica.members()),
             files=[
                 pb.DatedFile(
                     port=item.port, kind=item.kind, name=item.name, begins_s=item.not_before_s, ends_s=item.not_after_s
@@ -147,6 +164,16 @@ def redact_description(described: pb.DescribeResponse) -> None:
         database.ClearField("name")
     for webhook in described.webhooks:
         webhook.CopyFrom(WebhookStatus(state=webhook.state, lag_s=webhook.lag_s))
+
+
+def _listed_member(member: Member) -> pb.ListedMember:
+    return pb.ListedMember(
+        id=member.id,
+        name=member.name,
+        client_urls=member.client_urls,
+        peer_urls=member.peer_urls,
+        is_learner=member.is_learner,
+    )
 
 
 def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:

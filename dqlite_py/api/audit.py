@@ -132,6 +132,8 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEventSpec | None]] = {
         lambda response: AuditOutcome.FAILED if response.refusal else AuditOutcome.OK,
     ),
     "Maintenance/MoveLeader": AuditEventSpec("leader.move", lambda request: {"member": f"{request.targetID:x}"}),
+    "Admin/TransferLeadership": AuditEventSpec("leader.move", lambda request: {"member": f"{request.member_id:x}"}),
+    "Admin/Checkpoint": AuditEventSpec("member.checkpoint"),
     "Maintenance/Alarm": AuditEventSpec("alarm.change", _alarm_fields),
     "Maintenance/Defragment": AuditEventSpec("member.defragment"),
     "Maintenance/Downgrade": AuditEventSpec("cluster.downgrade", _downgrade_fields),

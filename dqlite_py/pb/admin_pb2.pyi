@@ -20,6 +20,71 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class CheckpointRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckpointRequest: _TypeAlias = CheckpointRequest  # noqa: Y015
+
+@_typing.final
+class CheckpointResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckpointResponse: _TypeAlias = CheckpointResponse  # noqa: Y015
+
+@_typing.final
+class TransferLeadershipRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    """0 selects the most up-to-date voter other than the leader."""
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_id", b"member_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferLeadershipRequest: _TypeAlias = TransferLeadershipRequest  # noqa: Y015
+
+@_typing.final
+class TransferLeadershipResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferLeadershipResponse: _TypeAlias = TransferLeadershipResponse  # noqa: Y015
+
+@_typing.final
 class SnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -144,6 +209,7 @@ class DescribeResponse(_message.Message):
     DATABASES_NEAR_QUOTA_FIELD_NUMBER: _builtins.int
     SQL_EXTENSIONS_FIELD_NUMBER: _builtins.int
     SQL_EXTENSION_MISMATCHES_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
@@ -186,6 +252,10 @@ class DescribeResponse(_message.Message):
         """A description of each extension that some member lacks or has in another version."""
 
     @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedMember]:
+        """All members, ordered by id. Unlike etcd's MemberList, this is also available on a learner."""
+
+    @_builtins.property
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[_webhook_pb2.WebhookStatus]: ...
     def __init__(
         self,
@@ -203,11 +273,12 @@ class DescribeResponse(_message.Message):
         databases_near_quota: _abc.Iterable[Global___DatabaseUsage] | None = ...,
         sql_extensions: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sql_extension_mismatches: _abc.Iterable[_builtins.str] | None = ...,
+        members: _abc.Iterable[Global___ListedMember] | None = ...,
         webhooks: _abc.Iterable[_webhook_pb2.WebhookStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
@@ -219,6 +290,41 @@ class DescribeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_log_index) -> _WhichOneofReturnType__last_log_index | None: ...
 
 Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
+
+@_typing.final
+class ListedMember(_message.Message):
+    """An entry of the member list."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CLIENT_URLS_FIELD_NUMBER: _builtins.int
+    PEER_URLS_FIELD_NUMBER: _builtins.int
+    IS_LEARNER_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    name: _builtins.str
+    is_learner: _builtins.bool
+    @_builtins.property
+    def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        name: _builtins.str = ...,
+        client_urls: _abc.Iterable[_builtins.str] | None = ...,
+        peer_urls: _abc.Iterable[_builtins.str] | None = ...,
+        is_learner: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_urls", b"client_urls", "id", b"id", "is_learner", b"is_learner", "name", b"name", "peer_urls", b"peer_urls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedMember: _TypeAlias = ListedMember  # noqa: Y015
 
 @_typing.final
 class DatabaseUsage(_message.Message):

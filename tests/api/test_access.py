@@ -65,11 +65,16 @@ EXPECTED = {
     },
     Access.ANY_USER: {"etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status"},
     Access.USER_LOCAL: {"dqlite.v1.Admin/Describe", "dqlite.v1.Admin/Overview"},
-    Access.ROOT: {"etcdserverpb.KV/Compact", "etcdserverpb.Maintenance/MoveLeader"},
+    Access.ROOT: {
+        "etcdserverpb.KV/Compact",
+        "etcdserverpb.Maintenance/MoveLeader",
+        "dqlite.v1.Admin/TransferLeadership",
+    },
     Access.ROOT_LOCAL: {
         *(f"etcdserverpb.Maintenance/{name}" for name in ("Hash", "HashKV", "Snapshot")),
         "etcdserverpb.Maintenance/Defragment",
         "dqlite.v1.Admin/Check",
+        "dqlite.v1.Admin/Checkpoint",
         "dqlite.v1.Admin/Snapshot",
     },
     Access.ROOT_GATE_ONLY: {

@@ -49,11 +49,13 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirects)
 
 
-def send_request(endpoint: str, path: str, payload: Any = None, **headers: str) -> HttpResponse:
-    """Send a GET, or a POST if there is a body. Bytes are sent unchanged, anything else as JSON."""
+def send_request(
+    endpoint: str, path: str, payload: Any = None, method: str | None = None, **headers: str
+) -> HttpResponse:
+    """Send a request, by default a GET, or a POST if there is a body. Any body but bytes is sent as JSON."""
     body = payload if payload is None or isinstance(payload, bytes) else json.dumps(payload).encode()
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    request = urllib.request.Request(f"http://{endpoint}{path}", body, named)
+    request = urllib.request.Request(f"http://{endpoint}{path}", body, named, method=method)
     try:
         with OPENER.open(request, timeout=TIMEOUT_S) as response:
             return HttpResponse(response.status, _headers(response.headers), response.read().decode())

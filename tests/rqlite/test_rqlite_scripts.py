@@ -209,7 +209,7 @@ def test_options_of_rqlites_clients_are_accepted(send: Send) -> None:
         *((f"/db/backup?{one}", 400) for one in ("fmt=csv", "tables=t", "fmt=sql&vacuum", "q=1")),
         ("/nodes?ver=3", 400),
         ("/status?key=store.nothing", 404),
-        *((path, 501) for path in ("/snapshot", "/reap", "/remove", "/promote", "/db/sql")),
+        *((path, 501) for path in ("/reap", "/demote", "/debug/vars", "/db/sql")),
     ],
 )
 def test_what_is_not_implemented_is_refused(follower: str, url: str, status: int) -> None:

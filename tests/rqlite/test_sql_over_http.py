@@ -305,7 +305,7 @@ def test_an_invalid_request_gets_its_status_and_a_one_line_error(
 def test_common_mistakes_get_a_hint(server: str) -> None:
     assert send_request(server, "/readyz?timeout=soon").status == 400
     assert send_request(server, "/readyz?sync&timeout=30s").status == 200
-    assert "leader move" in send_request(server, "/leader", b"").error
+    assert "another one" in send_request(server, "/leader", b"").error
     assert "array of statements" in send_request(server, "/db/execute", b"").error
     (missing, _) = send_request(server, "/db/execute", ["SELECT ?", "SELECT 1"]).results
     assert '[["SELECT ?", 1]]' in missing["error"]

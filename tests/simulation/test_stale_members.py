@@ -28,9 +28,9 @@ from dqlite_py.cluster.join_protocol import (
     make_join_prover,
 )
 from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.pb import admin_pb2, join_pb2, lock_pb2
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import election_pb2 as election
-from dqlite_py.pb import join_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.pb import webhook_pb2 as webhook
@@ -53,7 +53,7 @@ STALE_MEMBERS = ("deposed leader", "lagging follower", "follower of a deposed le
 LOCAL_ROUTES = {
     *("Maintenance/Status", "Maintenance/Hash", "Maintenance/HashKV", "Maintenance/Snapshot"),
     *("Maintenance/Defragment", "Lease/LeaseLeases", "Watch/Watch", "SQL/Interrupt"),
-    *("Admin/Check", "Admin/Describe", "Admin/Overview", "Admin/Snapshot", "Join/Challenge"),
+    *("Admin/Check", "Admin/Checkpoint", "Admin/Describe", "Admin/Overview", "Admin/Snapshot", "Join/Challenge"),
     *("Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"),
 }
 
@@ -287,6 +287,9 @@ async def maintenance(leader: ServedReplica) -> Change:
             Row("KV/Put", put(b"k"), errors.NoSpace),
             Row("Maintenance/Downgrade", downgrades(version=version), errors.DowngradeInProgress),
         ]
+        leader_id = member.replica.leader_id  # a stale member must not report success for its own leader
+        transfer = admin_pb2.TransferLeadershipRequest(member_id=leader_id)
+        rows.append(Row("Admin/TransferLeadership", transfer, lambda _got: stale.replica.leader_id == leader_id))
         if stale.replica.is_leader:  # a follower refuses the call at once, as in etcd
             to_itself = rpc.MoveLeaderRequest(targetID=stale.number)
             rows.append(Row("Maintenance/MoveLeader", to_itself, errors.NotLeader))

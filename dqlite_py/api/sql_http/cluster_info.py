@@ -20,21 +20,20 @@ async def list_nodes(run: InProcessRpcCaller) -> list[NodeInfo]:
     A node counts as ``reachable`` if it is this member, or if this member has a peer connection to
     it.
     """
-    listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
     status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
     reached = {member.id for member in described.others if member.connected} | {status.header.member_id}
     return [
         {
-            "id": f"{member.ID:x}",
+            "id": f"{member.id:x}",
             "name": member.name,
-            "api_addr": next(iter(member.clientURLs), ""),
-            "addr": next(iter(member.peerURLs), "").partition("://")[2],
-            "voter": not member.isLearner,
-            "reachable": member.ID in reached,
-            "leader": status.leader == member.ID,
+            "api_addr": next(iter(member.client_urls), ""),
+            "addr": next(iter(member.peer_urls), "").partition("://")[2],
+            "voter": not member.is_learner,
+            "reachable": member.id in reached,
+            "leader": status.leader == member.id,
         }
-        for member in listed.members
+        for member in described.members
     ]
 
 
@@ -57,6 +56,7 @@ async def node_status(run: InProcessRpcCaller) -> NodeInfo:
     leader_node = next((node for node in members if node["leader"]), {"id": "", "addr": ""})
     return {
         "build": {"version": described.version},
+        "extensions": {"names": sorted(described.sql_extensions)},
         "store": {
             "node_id": own_id,
             "leader": {"node_id": leader_node["id"], "addr": leader_node["addr"]},

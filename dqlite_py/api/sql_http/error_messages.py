@@ -42,6 +42,7 @@ _PERMANENT_REASONS: Final[dict[type[errors.DqliteError], str]] = {
     errors.CorruptCluster: "the CORRUPT alarm is active: see docs/disaster-recovery.md",
     errors.NotCapable: f"a server runs an older version that does not support this request {_SEE_STATUS}",
     errors.NotSupportedForLearner: "this server is a learner: send the request to a voting member",
+    errors.BadLeaderTransferee: "leadership can move only to a voting server, and the cluster must have another one",
     refusals.UserEmpty: "authentication required: send a user name and password, as with curl -u NAME:PASSWORD",
     refusals.WrongPassword: "authentication failed: wrong user name or password",
     refusals.NoPasswordUser: "authentication failed: this user has no password and needs a client certificate",

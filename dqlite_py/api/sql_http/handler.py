@@ -23,7 +23,7 @@ from dqlite_py.api.error_codes import Code, grpc_status_of
 from dqlite_py.api.gateway import OFFLOAD_THRESHOLD_BYTES
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import CallContext, MethodKind, Route
-from dqlite_py.api.sql_http import change_feed, cluster_info, script_parser, scripts
+from dqlite_py.api.sql_http import change_feed, cluster_admin, cluster_info, script_parser, scripts
 from dqlite_py.api.sql_http import options as rqlite_options
 from dqlite_py.api.sql_http.backup import send_backup
 from dqlite_py.api.sql_http.json_codec import get_json_writer, parse_statements
@@ -55,7 +55,6 @@ from dqlite_py.system.audit import AuditOutcome
 
 # The default for a dump; its URL can override it.
 FOREIGN_KEYS_OFF_OPTION: Final = "foreign_keys=off"
-STEP_DOWN_MESSAGE: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
 
 
 class _Endpoint(NamedTuple):
@@ -71,7 +70,7 @@ class _Body(NamedTuple):
 
 
 class SqlHttpHandler:
-    """Serves the endpoints under /db/, and rqlite's endpoints that describe the cluster."""
+    """Serves the endpoints under /db/, and rqlite's endpoints that describe or change the cluster."""
 
     def __init__(
         self,
@@ -99,7 +98,10 @@ class SqlHttpHandler:
             "/db/backup": _Endpoint(rqlite_options.BACKUP_OPTIONS, self._backup),
             "/status": _Endpoint(rqlite_options.STATUS_OPTIONS, _status),
             "/nodes": _Endpoint(rqlite_options.NODES_OPTIONS, _nodes),
-            "/leader": _Endpoint(rqlite_options.NODES_OPTIONS, _leader),
+            "/leader": _Endpoint(rqlite_options.LEADER_OPTIONS, _leader),
+            "/remove": _Endpoint(rqlite_options.MEMBER_CHANGE_OPTIONS, partial(_change, cluster_admin.remove_member)),
+            "/promote": _Endpoint(rqlite_options.MEMBER_CHANGE_OPTIONS, partial(_change, cluster_admin.promote_member)),
+            "/snapshot": _Endpoint(rqlite_options.SNAPSHOT_OPTIONS, _snapshot),
         }
         assert self._endpoints.keys() == ALLOWED_METHODS.keys()
 
@@ -134,8 +136,7 @@ class SqlHttpHandler:
         """Run a request's endpoint. ``first_outcome`` is that of its first call, if a fast path has made it."""
         endpoint, methods = self._find_endpoint(request.path), ALLOWED_METHODS[request.path]
         if request.method not in methods.split(", "):
-            is_step_down = (request.method, request.path) == ("POST", "/leader")
-            text = STEP_DOWN_MESSAGE if is_step_down else f"method not allowed: {request.path} accepts only {methods}"
+            text = f"method not allowed: {request.path} accepts only {methods}"
             await response.send_error(405, text, [("allow", methods)])
             return
         options = UrlOptions.parse(request.query, endpoint.options)
@@ -439,4 +440,24 @@ async def _nodes(context: _RequestContext) -> None:
 
 
 async def _leader(context: _RequestContext) -> None:
-    await context.send_json(await cluster_info.find_leader(context.run))
+    if context.request.method == "POST":
+        await _change(cluster_admin.step_down, context)
+    else:
+        await context.send_json(await cluster_info.find_leader(context.run))
+
+
+async def _change(change: Callable[[InProcessRpcCaller, bytes], Awaitable[None]], context: _RequestContext) -> None:
+    """Serve a request that changes the cluster, and whose body may name a member."""
+    try:
+        body = await context.request.read(cluster_admin.MAX_BODY_BYTES)
+    except BodyTooLarge as error:
+        await context.response.send_error(413, f"{error}: send only the member's id")
+        return
+    if not await _redirect_to_leader(context):
+        await change(context.run, body)
+        await context.send_json({})
+
+
+async def _snapshot(context: _RequestContext) -> None:
+    await cluster_admin.snapshot(context.run, context.options)
+    await context.send_json({})

@@ -32,6 +32,9 @@ BACKUP_OPTIONS: Final = _COMMON_OPTIONS | {"database", "fmt", "vacuum", "compres
 BOOT_OPTIONS: Final = _COMMON_OPTIONS | {"database", "create", "raft_index"}
 NODES_OPTIONS: Final = _COMMON_OPTIONS | {"nonvoters", "ver"}
 STATUS_OPTIONS: Final = _COMMON_OPTIONS | {"key"}
+MEMBER_CHANGE_OPTIONS: Final = _COMMON_OPTIONS
+LEADER_OPTIONS: Final = NODES_OPTIONS | {"wait"}  # a transfer is always awaited
+SNAPSHOT_OPTIONS: Final = _COMMON_OPTIONS | {"trailing_logs"}
 _CHOICES: Final = {"fmt": ("binary", "sql", "delete"), "errors": ("v1", "v2"), "ver": ("1", "2")}
 # Options that affect neither how a single write runs nor the format of a response without rows.
 FAST_PATH_OPTIONS: Final = frozenset(

@@ -17,15 +17,16 @@ ALLOWED_METHODS: Final = {
     "/db/backup": "GET",
     "/status": "GET",
     "/nodes": "GET",
-    "/leader": "GET",
+    "/leader": "GET, POST",
+    "/remove": "DELETE",
+    "/promote": "POST",
+    "/snapshot": "POST",
 }
 # rqlite's other endpoints, and what to use instead.
 UNIMPLEMENTED_PATH_HINTS: Final = {
     "/db/sql": "this server never rewrites statements",
-    "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
     "/reap": "old snapshots are removed automatically",
-    "/remove": "run `dqlite-py member remove`",
-    "/promote": "run `dqlite-py member promote`",
+    "/debug/vars": "this server is not a Go program; use /metrics",
     "/demote": "run `dqlite-py member remove`, and add the server again as a learner",
 }
 
