@@ -63,5 +63,6 @@ def _install(url_by_path: dict[str, str]) -> None:
     files.add_redirections(url_by_path)
     if sqlite3.connect is not proxies.connect:
         sys.addaudithook(files.refuse_direct_access)
+        files.replace_os_access()
         for module in (sqlite3, sqlite3.dbapi2):
             vars(module).update(connect=proxies.connect, Connection=proxies.Connection, Cursor=proxies.Cursor)

@@ -18,6 +18,8 @@ _NO_DIRECT_ACCESS: Final = (
     "the database is in a dqlite_py cluster, so its file cannot be opened, copied, moved or deleted; "
     "make backups with Connection.backup() or `dqlite-py snapshot`"
 )
+_READ_BITS: Final = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
+_original_access: Final = os.access
 SQLITE_CANTOPEN: Final = 14
 URL_BY_PATH: Final[dict[str, str]] = {}
 _FILE_NAMES: Final[set[str]] = set()  # the last components of the keys of URL_BY_PATH
@@ -96,17 +98,47 @@ def require_no_data(path: str) -> bytes:
 
 
 def create_placeholder(path: str) -> None:
-    """Write the placeholder unless it exists. Raises OperationalError instead of replacing data."""
-    if require_no_data(path) == PLACEHOLDER:
-        return
+    """Write the placeholder unless it exists. Raises OperationalError instead of replacing data.
+
+    The placeholder has no read permission, so that tools such as cp and tar fail on it.
+    """
+    is_complete = require_no_data(path) == PLACEHOLDER
     try:
-        # Without truncation, concurrent processes write the same bytes to the same offset.
-        with open(_open_own(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
-            file.write(PLACEHOLDER)
+        if not is_complete:
+            # Without truncation, concurrent processes write the same bytes to the same offset.
+            with open(_open_own(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
+                file.write(PLACEHOLDER)
+        if (mode := stat.S_IMODE(os.stat(path).st_mode)) & _READ_BITS:
+            _try_chmod(path, mode & ~_READ_BITS)
     except OSError as error:
         raise operational_error(
             f"unable to open database file: cannot create the placeholder {path}: {error.strerror}"
         ) from error
+
+
+def _try_chmod(path: str, mode: int) -> None:
+    """Change a file's mode, unless another user owns it or its file system does not allow that."""
+    try:
+        os.chmod(path, mode)
+    except OSError as error:
+        if error.errno not in {errno.EPERM, errno.EACCES, errno.EROFS, errno.ENOTSUP}:
+            raise
+
+
+def access(path: Any, mode: int, **options: Any) -> bool:
+    """Replace ``os.access``, and report a placeholder as readable, because programs test their file."""
+    is_plain_path = isinstance(path, str | bytes | os.PathLike) and options.get("dir_fd") is None
+    if mode & os.R_OK and is_plain_path and redirected_path(os.fsdecode(path)):
+        mode &= ~os.R_OK
+    return _original_access(path, mode, **options)
+
+
+def replace_os_access() -> None:
+    """Install ``access`` in the module ``os``."""
+    for supporting in (os.supports_dir_fd, os.supports_effective_ids, os.supports_follow_symlinks):
+        if _original_access in supporting:
+            supporting.add(access)
+    vars(os).update(access=access)
 
 
 def _read_start(path: str) -> bytes:
@@ -117,6 +149,11 @@ def _read_start(path: str) -> bytes:
             return file.read(len(PLACEHOLDER) + 1)
     except FileNotFoundError:
         return b""
+    except PermissionError:
+        status = os.stat(path)
+        if status.st_mode & _READ_BITS or status.st_size != len(PLACEHOLDER):
+            raise
+        return PLACEHOLDER  # no database or journal has this size
 
 
 def _open_own(path: str, flags: int) -> int:

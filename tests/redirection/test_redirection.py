@@ -55,9 +55,17 @@ os.chdir("other")
 assert connect("app.db").execute("SELECT * FROM t").fetchall() == []
 child = "import sqlite3; sqlite3.connect('../app.db', isolation_level=None).execute('INSERT INTO t VALUES (2)')"
 subprocess.run([sys.executable, "-c", child], check=True)
-assert b"not a database" in subprocess.run([sys.executable, "-I", "-c", child], capture_output=True).stderr
+assert b"unable to open" in subprocess.run([sys.executable, "-I", "-c", child], capture_output=True).stderr
 without_driver = subprocess.run([sys.executable, "-S", "-c", f"import sitecustomize; {child}"], capture_output=True)
 assert b"Install dqlite_py" in without_driver.stderr, without_driver.stderr
+"""
+COPIES = """
+sqlite3.connect("app.db").execute("CREATE TABLE t(a)")
+for command in ("cp app.db copy", "cp -a app.db copy", "tar cf archive app.db"):
+    assert subprocess.run(command.split()).returncode, command
+assert os.access("app.db", os.R_OK | os.W_OK) and not os.access("app.db", os.R_OK | os.X_OK)
+assert not os.access("missing", os.R_OK) and os.access in os.supports_effective_ids
+sqlite3.connect("app.db").execute("SELECT * FROM t")
 """
 DIRECT_ACCESS = """
 import tarfile
@@ -98,7 +106,7 @@ assert "app.db" in fails(shutil.Error, lambda: shutil.copytree("data", "copies")
 assert not os.path.exists("copy")
 os.remove("link")
 local = sqlite3.connect(":memory:", factory=sqlite3.Connection)
-assert "not a database" in fails(sqlite3.DatabaseError, lambda: local.execute("ATTACH 'data/app.db' AS a"))
+assert "unable to open" in fails(sqlite3.DatabaseError, lambda: local.execute("ATTACH 'data/app.db' AS a"))
 local.executescript("CREATE TABLE t(a); INSERT INTO t VALUES (1), (2)")
 local.backup(connection)
 plain = sqlite3.connect(":memory:")
@@ -147,19 +155,37 @@ def rows(url: str) -> list[tuple[int]]:
         return connection.execute("SELECT * FROM t").fetchall()
 
 
+def assert_placeholder(path: Path) -> None:
+    assert not path.stat().st_mode & 0o444
+    path.chmod(0o600)
+    assert path.read_bytes() == PLACEHOLDER
+
+
 def test_every_name_of_the_file_is_redirected_and_no_other_file(programs: Programs, url: str, tmp_path: Path) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text("IS_USERS_OWN = True")
     programs.environment["PYTHONPATH"] = str(tmp_path / "site")
     programs.python("-c", PRELUDE + NAMES)
     assert rows(url) == [(1,), (2,)]
-    assert (tmp_path / "app.db").read_bytes() == PLACEHOLDER
+    assert_placeholder(tmp_path / "app.db")
 
 
 def test_direct_access_to_the_file_fails(programs: Programs, url: str, tmp_path: Path) -> None:
     programs.python("-c", PRELUDE + DIRECT_ACCESS, url, redirected=False)
     assert rows(url) == [(1,), (2,)]
-    assert (tmp_path / "data" / "app.db").read_bytes() == PLACEHOLDER
+    assert_placeholder(tmp_path / "data" / "app.db")
+
+
+def test_other_tools_cannot_copy_the_file(programs: Programs, url: str, tmp_path: Path) -> None:
+    programs.python("-c", PRELUDE + COPIES)
+    for command in ("cp app.db copy", "tar cf archive app.db"):
+        done = programs.run(*command.split(), redirected=False)
+        assert (done.returncode != 0, "app.db" in done.stderr) == (True, True)
+    assert not (tmp_path / "copy").exists()
+    assert rows(url) == []
+    assert_placeholder(tmp_path / "app.db")
+    with closing(sqlite3.connect(tmp_path / "app.db")) as copy, pytest.raises(sqlite3.Error, match="not a database"):
+        copy.execute("SELECT * FROM sqlite_schema")  # as a copy that root has made
 
 
 @pytest.mark.long
