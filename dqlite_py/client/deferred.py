@@ -11,6 +11,7 @@ rule serves both the upgrade and the replacement of a lost snapshot.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Any, Final
 
 from dqlite_py.client import exceptions, forks
@@ -162,6 +163,11 @@ class DeferredTransaction:
     def is_empty(self) -> bool:
         """Whether the transaction has neither read anything nor an open savepoint."""
         return self._level is None and not self._savepoints
+
+    @property
+    def savepoints(self) -> Sequence[str]:
+        """The names of the open savepoints, of which no server knows yet."""
+        return self._savepoints
 
     def leave_behind(self) -> None:
         """In a forked child, mark the transaction as lost. It continues in the parent."""

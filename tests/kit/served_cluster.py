@@ -42,6 +42,7 @@ class ServedReplica(SimReplica):
         membership: Any = SimpleNamespace(token=cluster_token(), origin=None, tls=without_tls)
         del self.parts.router._handlers[range_pins.PIN_PEER_CALL]  # registered again below
         services = ServerServices(config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits)
+        self.served = services
         self.routes = {path.rpartition(".")[2]: route for path, route in services.guarded_routes().items()}
         return [self.replica.run(), *(work() for work in services.background_tasks)]
 

@@ -13,17 +13,19 @@ from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
-from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step, split_script
+from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step
 from dqlite_py.api.hrana.session import HranaSession, control_verb
 from dqlite_py.client import exceptions, statements
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.loop.executor import BoundedExecutor
-from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS
+from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS, split_statements
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
 VALUES_PER_TIME_SLICE: Final = 2000
+STEP_WORK: Final = 10  # a request or step takes as long as this many values
 MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
+STATEMENTS_PER_SPLIT: Final = 500
 MAX_ATOMIC_STEPS: Final = 5000
 _NOT_AUTOCOMMIT: Final = Condition("not", -1, (Condition("is_autocommit"),))
 _STATISTICS: Final = '"rows_read":0,"rows_written":0,"query_duration_ms":0'
@@ -39,18 +41,21 @@ class Output:
         self.flush_count = 0
         self.parts: list[str] = []
         self._send, self._header = send, header
-        self._size_chars = 0
+        self._size_chars = self._work = 0
 
     def add(self, text: str) -> None:
         """Append to the buffer."""
         self.parts.append(text)
         self._size_chars += len(text)
 
-    async def pause(self) -> None:
-        """Send the buffer if it is full, and let other tasks run."""
+    async def pause(self, work: int) -> None:
+        """Send the buffer if it is full, and let other tasks run after much ``work``, counted in values."""
         if self._size_chars > FLUSH_THRESHOLD_CHARS:
             await self.flush(is_last=False)
-        await asyncio.sleep(0)
+        self._work += work
+        if self._work >= VALUES_PER_TIME_SLICE:
+            self._work = 0
+            await asyncio.sleep(0)
 
     async def flush(self, *, is_last: bool) -> None:
         """Send the buffer, waiting while the client is slow."""
@@ -104,8 +109,7 @@ class _Batch:
     async def run_next(self, output: Output) -> _Executed | None:
         """Run the next step, or return None if it is skipped. The caller appends its outcome."""
         number = len(self.outcomes)
-        if number and not (self._known and number % 256):
-            await output.pause()
+        await output.pause(STEP_WORK)
         if self._known:
             if isinstance(known := self._known[number], HranaError):
                 raise known.with_traceback(None)
@@ -113,7 +117,7 @@ class _Batch:
         step = self._steps[number]
         if step.condition is not None and not self._holds(step.condition):
             return None
-        return await _execute(self._session, step.statement)
+        return await _execute(self._session, step.statement, output)
 
     def _holds(self, condition: Condition) -> bool:
         match condition.kind:
@@ -145,10 +149,11 @@ def _rowid_for(sql: Sql, last_rowid: int) -> int | None:
     return None if sql.verb in READ_VERBS or sql.verb in CONTROL_VERBS else last_rowid
 
 
-async def _execute(session: HranaSession, statement: Statement) -> _Executed:
+async def _execute(session: HranaSession, statement: Statement, output: Output) -> _Executed:
+    sql = session.resolve(statement.sql)
+    await output.pause(len(sql.text))  # some statements never wait for a server
     rows = await session.run(statement)
-    rowid = _rowid_for(session.resolve(statement.sql), session.session_state.state.last_insert_rowid)
-    return _Executed(rows, rowid, statement.wants_rows)
+    return _Executed(rows, _rowid_for(sql, session.session_state.state.last_insert_rowid), statement.wants_rows)
 
 
 async def _write_rows(executed: _Executed, output: Output, encode: Callable[[list[str], bool], str]) -> None:
@@ -167,8 +172,7 @@ async def _write_rows(executed: _Executed, output: Output, encode: Callable[[lis
                 return
             if executed.wants_rows:
                 output.add(encode([",".join(map(_encode_value, row)) for row in rows], is_first))
-            if len(rows) == slice_rows or not is_first:
-                await output.pause()
+            await output.pause(len(rows) * len(result.description))
             is_first = False
 
 
@@ -221,16 +225,14 @@ async def run_pipeline(
 ) -> None:
     """Run each request, also after one has failed, and write the items of the array of results."""
     for number, request in enumerate(requests):
-        if number:
-            output.add(",")
-            if number % 64 == 0 or request.kind not in {"store_sql", "close_sql", "close", "get_autocommit", "batch"}:
-                await output.pause()
+        output.add("," if number else "")
+        await output.pause(STEP_WORK)
         opening = f'{{"type":"ok","response":{{"type":"{request.kind}"'
         try:
             if session.closed:
                 raise HranaError("STREAM_CLOSED", "an earlier request has closed the stream")
             if request.kind == "execute":
-                executed = await _execute(session, request.steps[0].statement)
+                executed = await _execute(session, request.steps[0].statement, output)
                 await _write_result(executed, output, f'{opening},"result":')
             elif request.kind == "batch":
                 output.add(f'{opening},"result":')
@@ -265,13 +267,10 @@ async def _run_other(session: HranaSession, request: Request, output: Output, ex
     """Run a request without rows, and return the fields of its response."""
     match request.kind:
         case "sequence":
-            text = session.resolve(request.sql or request.sql_id).text
-            script = split_script(text) if len(text) <= MAX_CACHED_SQL_CHARS else await executor.run(split_script, text)
-            for sql in script:
-                await _write_rows(await _execute(session, Statement(sql, [], {}, False)), output, _join_rows)
-                await output.pause()
+            await _run_sequence(session, session.resolve(request.sql or request.sql_id).text, output, executor)
         case "describe":
             sql = session.resolve(request.sql or request.sql_id)
+            await output.pause(VALUES_PER_TIME_SLICE)
             columns = _encode_columns(await session.describe(sql))
             is_read_only = statements.is_read_only(sql.text) or (
                 sql.verb in CONTROL_VERBS and not statements.begin_takes_write_lock(sql.text)
@@ -293,6 +292,18 @@ async def _run_other(session: HranaSession, request: Request, output: Output, ex
             await session.rollback()  # it waits until the write lock is free
             await session.close()
     return ""
+
+
+async def _run_sequence(session: HranaSession, script: str, output: Output, executor: BoundedExecutor) -> None:
+    """Run the statements of a script, up to the first error."""
+    remaining = map(Sql, split_statements(script))
+
+    def take() -> list[Sql]:
+        return list(islice(remaining, STATEMENTS_PER_SPLIT))
+
+    while part := take() if len(script) <= MAX_CACHED_SQL_CHARS else await executor.run(take):
+        for sql in part:
+            await _write_rows(await _execute(session, Statement(sql, [], {}, False), output), output, _join_rows)
 
 
 async def run_cursor(

@@ -10,7 +10,6 @@ import binascii
 import json
 import re
 import time
-from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeVar
 
 from dqlite_py import sqltext
@@ -36,6 +35,7 @@ class Sql:
 
     def __init__(self, text: str) -> None:
         self.text = text
+        self.long_text_parameters: list[str | None] | None = None
         if len(text) <= sqltext.MAX_CACHED_SQL_CHARS:
             self.verb, self.is_too_complex = sqltext.statement_verb(text), False
             return
@@ -44,12 +44,12 @@ class Sql:
         # The driver would repeat that search on the event loop, and tokenize these statements there.
         is_slow = time.thread_time() - started_s > MAX_ANALYSIS_CPU_S
         self.is_too_complex = is_slow or self.verb in CONTROL_VERBS or self.verb == "PRAGMA"
-        self.parameters = parameter_names(text)
+        self.long_text_parameters = parameter_names(text)
 
-    @cached_property
+    @property
     def parameters(self) -> list[str | None]:
         """The name of each parameter with its prefix, or None if it has none."""
-        return parameter_names(self.text)
+        return parameter_names(self.text) if self.long_text_parameters is None else self.long_text_parameters
 
 
 class Statement(NamedTuple):
@@ -102,11 +102,6 @@ def decode_body(data: bytes, is_cursor: bool) -> Body:
     if is_cursor:
         return Body(baton, [Request("batch", _steps(body))])
     return Body(baton, [_request(request) for request in _required(body, "requests", list)])
-
-
-def split_script(script: str) -> list[Sql]:
-    """Return the statements of a sequence request."""
-    return [Sql(text) for text in sqltext.split_statements(script)]
 
 
 def _refuse_constant(name: str) -> None:

@@ -30,6 +30,12 @@ TIMEOUT_S: Final = 15.0
 MAX_STORED_SQL: Final = 1000
 MAX_BUFFERED_RESULT_BYTES: Final = 256 << 10  # of a query on a snapshot; the rest is streamed
 STORED_SQL_OVERHEAD_BYTES: Final = 512
+MAX_UNSENT_SAVEPOINTS: Final = 1000  # before the first write of a transaction
+_OUT_OF_MEMORY_MESSAGE: Final = (
+    "the transaction was rolled back, because it has too many savepoints or open transactions take too much memory. "
+    "Roll back and retry"
+)
+_OLDER_LEADER_MESSAGE: Final = "the leader runs an older version, which cannot describe statements. Finish the upgrade"
 _BEGIN_READONLY: Final = sqltext.statement_pattern(r"begin\s+(?:transaction\s+)?readonly(?:\s+transaction)?[\s;]*\Z")
 _ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
 _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER", "DROP"}
@@ -95,26 +101,34 @@ class HranaSession(DriverSession):
         try:
             if sql.verb in _ENDING_VERBS:
                 return await self._end(sql)
-            self._admit()
+            if self.refusal is not None:
+                raise self.refusal.with_traceback(None)
             if sql.verb == "BEGIN":
                 return await self._begin_statement(sql)
             return await self._execute_creating_default(sql.text, _bind(sql, statement))
         except exceptions.Error as error:
             raise from_driver_error(error, self.settings.database) from None
         finally:
-            if not self.in_transaction:
-                self.session_state.is_read_only = False
-                self._memory.release(self._charged_bytes)
-                self._charged_bytes = self.transport.transaction_bytes = 0
+            self._query_cache.clear()  # it only saves the work of a network transport
+            self._charge_transaction()
 
-    def _admit(self) -> None:
-        """Refuse a statement if the stream is unusable, or its replay history exceeds the memory quota."""
-        if self.refusal is not None:
-            raise self.refusal.with_traceback(None)
-        due_bytes = min(self.transport.transaction_bytes, MAX_REPLAY_BYTES) - self._charged_bytes
-        if due_bytes and not self._memory.try_reserve(due_bytes):
-            raise HranaError("TOO_MANY_REQUESTS", "open transactions take too much memory: roll back and retry")
-        self._charged_bytes += due_bytes
+    def _charge_transaction(self) -> None:
+        """Charge what the driver retains for the transaction to the memory quota, or else abort the transaction."""
+        if self.in_transaction:
+            savepoints = () if self._deferred is None else self._deferred.savepoints
+            held_bytes = min(self.transport.transaction_bytes, MAX_REPLAY_BYTES) + 4 * sum(map(len, savepoints))
+            due_bytes = max(0, held_bytes - self._charged_bytes)
+            if len(savepoints) <= MAX_UNSENT_SAVEPOINTS and self._memory.try_reserve(due_bytes):
+                self._charged_bytes += due_bytes
+                return
+            for transaction in (self._transaction, self._deferred):
+                if transaction is not None:
+                    transaction.abort()
+            self._transaction = self._deferred = None
+            self.refusal, self.awaits_rollback = HranaError("TRANSACTION_LOST", _OUT_OF_MEMORY_MESSAGE), True
+        self.session_state.is_read_only = False
+        self._memory.release(self._charged_bytes)
+        self._charged_bytes = self.transport.transaction_bytes = 0
 
     async def _begin_statement(self, sql: Sql) -> ResultSet:
         is_read_only = _BEGIN_READONLY.match(sql.text) is not None
@@ -168,7 +182,12 @@ class HranaSession(DriverSession):
                 return [(name, None)] if value is None else ()
         explained = Sql("EXPLAIN")
         explained.text = DESCRIBE_PREFIX + sql.text  # without a second analysis
-        result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
+        try:
+            result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
+        except HranaError as error:
+            if error.message.startswith('near "COLUMNS"') and "COLUMNS" not in sql.text:
+                raise HranaError("REQUEST_FAILED", _OLDER_LEADER_MESSAGE) from None
+            raise
         result.close()
         return result.description or ()
 
@@ -231,7 +250,7 @@ def _can_share_request(texts: Sequence[Sql]) -> bool:
 
 
 def _stored_bytes(sql: Sql) -> int:
-    return 4 * len(sql.text) + 8 * len(sql.parameters) + STORED_SQL_OVERHEAD_BYTES
+    return 4 * len(sql.text) + 8 * len(sql.long_text_parameters or ()) + STORED_SQL_OVERHEAD_BYTES
 
 
 def _require_statement(sql: Sql) -> None:

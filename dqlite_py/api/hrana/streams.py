@@ -30,7 +30,7 @@ _REUSED_MESSAGE: Final = (
     "If an earlier request got no response, check the data before you retry it"
 )
 _LOST_MESSAGE: Final = (
-    "the stream was idle for too long, or its server has failed. The transaction was rolled back, "
+    "the stream was idle for too long, or its server has failed. Its transaction was rolled back, "
     "unless an earlier request has already tried to commit it. Roll back and retry"
 )
 _EXPIRED_MESSAGE: Final = (

@@ -70,8 +70,10 @@ class RouteCall:
     async def receive(self) -> Any:
         """Return the next response, or None after the last one. Raises CallFailed."""
         response = None if self._has_ended and self._responses.empty() else await self._responses.get()
-        if response is None and self._failure is not None:
-            raise self._failure.copy()
+        if response is None:
+            self._end()  # a cursor and the transaction's next query may both be waiting
+            if self._failure is not None:
+                raise self._failure.copy()
         return response
 
     def cancel(self) -> None:
