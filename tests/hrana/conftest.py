@@ -8,9 +8,24 @@ import pytest
 
 from tests.kit.hrana_client import CLOSE, HranaStream
 from tests.kit.processes import Cluster
-from tests.rqlite.conftest import cluster, database, follower
+from tests.rqlite.conftest import database
 
-__all__ = ["cluster", "database", "follower"]
+__all__ = ["database"]
+
+
+@pytest.fixture(scope="package", params=[1, pytest.param(3, marks=pytest.mark.long)])
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """A single server, or three that forward most requests of a stream to each other."""
+    with Cluster(size=request.param) as started:
+        started.start().wait_voters()
+        yield started
+
+
+@pytest.fixture
+def follower(cluster: Cluster) -> str:
+    """The client address of a server that is not the leader, if there is one."""
+    leader = cluster.wait_leader()
+    return next((member for member in cluster.members if member is not leader), leader).address.client
 
 
 @pytest.fixture

@@ -17,9 +17,10 @@ from tests.kit.hrana_client import decode_rows, execute
 from tests.kit.served_cluster import ServedCluster, ServedReplica
 from tests.kit.sim_scenarios import run_scenario
 from tests.kit.web_client import call_handler, request
+from tests.simulation.full_disks import ReservingMember
 
 
-class HranaReplica(ServedReplica):
+class HranaReplica(ServedReplica, ReservingMember):
     """A member with the handler of Hrana. ``bugs`` collects the internal errors of its handlers."""
 
     def services(self):

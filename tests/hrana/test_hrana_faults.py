@@ -51,7 +51,7 @@ def test_a_transaction_survives_a_leader_change_unless_its_results_change(tmp_pa
     run_hrana_scenario(tmp_path, scene)
 
 
-@pytest.mark.parametrize("cause", ["idle", "crash", "restart"])
+@pytest.mark.parametrize("cause", [pytest.param("idle", marks=pytest.mark.long), "crash", "restart"])
 def test_a_stream_that_is_gone_loses_no_state_silently(tmp_path, cause):
     async def scene(cluster):
         holder, other = others_than(cluster, cluster.leader)
@@ -92,7 +92,9 @@ def test_an_unknown_outcome_is_never_reported_as_a_failure(tmp_path):
     run_hrana_scenario(tmp_path, scene)
 
 
-@pytest.mark.parametrize("delay_s", [0.0005, 0.002, 0.005])
+@pytest.mark.parametrize(
+    "delay_s", [0.002, *(pytest.param(delay, marks=pytest.mark.long) for delay in (0.0005, 0.005))]
+)
 def test_a_batch_commits_once_if_the_leader_fails_during_it(tmp_path, delay_s):
     async def scene(cluster):
         stream = SimStream(others_than(cluster, cluster.leader)[0])
@@ -151,14 +153,14 @@ def test_a_quota_or_a_full_disk_refuses_writes_but_not_reads(tmp_path):
         assert "SQLITE_FULL" in error_codes(await stream.request(batch(INSERT, large)))
         await member.call("SQL/SetQuota", pb.SetQuotaRequest(name="app"))
         member.disk.fill()
-        outcomes = await stream.run_each(*[large] * 8)
-        assert outcomes[-1] in {"SQLITE_FULL", "REQUEST_FAILED"}
-        assert await stream.run(COUNT) == [(outcomes.count([]),)]
+        await asyncio.sleep(3)  # until the member has measured its free space
+        assert await stream.run_each(large, COUNT) == ["SQLITE_FULL", [(0,)]]
         member.disk.unfill()
 
     run_hrana_scenario(tmp_path, scene, size=1)
 
 
+@pytest.mark.long
 def test_temporary_tables_belong_to_their_stream(tmp_path):
     async def scene(cluster):
         stream = SimStream(cluster.members[0])

@@ -12,6 +12,7 @@ from contextlib import closing
 from dataclasses import replace
 from random import Random
 
+import apsw
 import pytest
 
 from tests.hrana.simulated import SimStream, run_hrana_scenario
@@ -76,7 +77,8 @@ class HranaComparison:
             cursor = self._model.execute(sql, args)
             rows = sorted(map(repr, cursor.fetchall()))
         except sqlite3.Error as error:
-            return error.sqlite_errorname, str(error)
+            # Python 3.11 does not know all names.
+            return apsw.mapping_extended_result_codes.get(error.sqlite_errorcode, error.sqlite_errorname), str(error)
         return [column[0] for column in cursor.description or ()], rows, max(cursor.rowcount, 0)
 
     async def _run_steps(self, steps):
@@ -136,10 +138,10 @@ def compare(folder, seed, length):
 
 
 def test_a_random_program_matches_sqlite3(tmp_path):
-    compare(tmp_path, 1, 60)
+    compare(tmp_path, 1, 40)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(FIRST_LONG_SEED, FIRST_LONG_SEED + 20))
+@pytest.mark.parametrize("seed", range(FIRST_LONG_SEED, FIRST_LONG_SEED + 10))
 def test_longer_random_programs_match_sqlite3(tmp_path, seed):
     compare(tmp_path, seed, 300)

@@ -1,4 +1,4 @@
-"""Hrana's requests on three servers. Most requests of a stream arrive at a member that must forward them."""
+"""The requests of Hrana, on real servers."""
 
 from __future__ import annotations
 
@@ -157,6 +157,7 @@ def test_large_results_are_streamed_by_any_member(stream, begin):
         assert [number for number, _ in stream.rows(WIDE_ROWS, [600])] == list(range(1, 601))
 
 
+@pytest.mark.long
 def test_a_query_that_fails_halfway_is_never_complete(stream):
     failing = f"SELECT *, abs(-9223372036854775807 - (i = ?)) FROM ({WIDE_ROWS})"
     assert stream.error_code(failing, [3, 5]) == "SQLITE_ERROR"
