@@ -20,7 +20,7 @@ from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes.released import COMMITS
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import Dqlite
+from tests.kit.products import Dqlite, Options
 from tests.kit.released import CURRENT_SERVER, released_server, runs_as
 from tests.kit.served_cluster import ServedCluster
 from tests.kit.sim_scenarios import run_scenario
@@ -96,10 +96,18 @@ def test_refused_requests_store_no_token(tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.mark.long
 @pytest.mark.process
-def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_nothing() -> None:
-    with Cluster(Dqlite(), 1) as cluster, UserClient(cluster.start().members[0].address.client) as client:
+@pytest.mark.parametrize("login_tokens", ["simple", "jwt,sign-method=HS256,priv-key={}"])
+def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_nothing(
+    tmp_path: Path, login_tokens: str
+) -> None:
+    (tmp_path / "key").write_text("k" * 64)
+    options = Options(extra=(f"--auth-token={login_tokens.format(tmp_path / 'key')}",))
+    with (
+        Cluster(Dqlite(), 1, options=options) as cluster,
+        UserClient(cluster.start().members[0].address.client) as client,
+    ):
         (member,) = cluster.members
-        root = enable_auth_with_users(client)
+        enable_auth_with_users(client)
         issued = json.loads(command(member, "issue", "alice", "--ttl", "1h", "-o", "json").stdout)
         token, other = issued.pop("token"), command(member, "issue", "alice").stdout.strip()
         assert issued in json.loads(command(member, "list", "-o", "json").stdout)
@@ -108,7 +116,7 @@ def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_no
                 watch.send(rpc.WatchRequest(create_request={"key": b"a"}))
                 assert next(watch).created
             assert command(member, "revoke", token).returncode == 0
-            client.call(rpc.PutRequest(key=b"a"), root)
+            client.call(rpc.PutRequest(key=b"a"), other)
             assert next(ended).canceled
             assert next(lasting).events
         assert (http_status(member, token), http_status(member, other)) == (401, 200)

@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
 
+import apsw
 import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth.refusals import PermissionDenied
+from dqlite_py.backup import restore
 from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.kv import store
 from dqlite_py.pb import admin_pb2, sql_pb2
 from dqlite_py.pb import webhook_pb2 as pb
 from dqlite_py.sql.feed import NothingKept
@@ -256,6 +259,15 @@ def test_delivery_continues_on_a_full_disk(tmp_path: Path, receiver: Receiver) -
         assert ((await status(member)).sequence, receiver.attempts) == (receiver.sequence, [])
 
     with_webhook(tmp_path, scene)
+
+
+def test_a_restore_detaches_webhooks_from_the_cluster_id(tmp_path: Path) -> None:
+    path = str(tmp_path / "etcd.sqlite")
+    with closing(apsw.Connection(path)) as session:
+        store.create_tables(session)
+        table.start_epoch(session, table.Webhook(NAME, "c1", 1, table.Target(URL, "", ""), table.Progress(0)))
+        restore._reset_keyspace(path, restore.RevisionBump(0, False))
+        assert table.load(session)[NAME].cluster == ""
 
 
 def test_an_oversized_event_names_only_its_tables(

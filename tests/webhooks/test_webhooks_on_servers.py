@@ -25,7 +25,7 @@ from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.released import CURRENT_SERVER, released_server, restart_as
 from tests.kit.scraping import scrape
 
-pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.dqlite_only]
 
 SECRET = "whsec_" + base64.b64encode(b"a secret of at least 24 bytes").decode()
 
@@ -116,7 +116,6 @@ def test_a_wrong_secret_shows_in_status_and_metrics_until_it_is_replaced(receive
         assert not [text for text in (SECRET, generated, "hush") if text.encode() in member.log()]
 
 
-@pytest.mark.long
 def test_a_restored_database_is_announced_and_a_restored_cluster_is_silent(tmp_path: Path, receiver: Receiver) -> None:
     with Cluster(size=1) as cluster:
         (member,) = cluster.start().members
@@ -138,7 +137,6 @@ def test_a_restored_database_is_announced_and_a_restored_cluster_is_silent(tmp_p
         receiver.wait_for(*before, "reset", 3)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("commit", [FIRST, SECOND])
 def test_a_released_leader_delays_the_delivery_or_stops_it_before_a_gap(receiver: Receiver, commit: str) -> None:
     released = released_server(commit)
