@@ -102,6 +102,7 @@ nav:
       - flags.md
       - python-api.md
       - http-api.md
+      - hrana.md
       - etcd-compatibility.md
       - metrics.md
       - limits.md

@@ -169,7 +169,7 @@ class HranaHandler:
                 output = Output(send, lambda: '{"results":[')
                 await run_pipeline(stream.session, body.requests, output, self._executor)
                 release()
-                output.add(f"],{baton_fields()}}}")
+                output.add(f"],{baton_fields()}}}\n")
         finally:
             if not released:
                 self._streams.close(stream)
