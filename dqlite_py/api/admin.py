@@ -96,6 +96,7 @@ class AdminHandlers:
             backup_clock_error=self.backups.clock_error,
             disks=_disk_messages(replica),
             auth_enabled=self.is_auth_enabled(),
+            leader_priorities=replica.stats.leader_priorities(),
             databases_near_quota=[
                 pb.DatabaseUsage(name=database.name, size_bytes=database.size_bytes, quota_bytes=database.quota_bytes)
                 for database in replica.databases.list_databases()

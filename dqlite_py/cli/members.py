@@ -14,8 +14,9 @@ from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import call_on_new_connection, fetch_members, find_member
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cli.survey import survey_cluster
+from dqlite_py.config.settings import DEFAULT_LEADER_PRIORITY
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.findings import ClusterView, member_name
+from dqlite_py.status.findings import ClusterView, ServerReport, max_commit_index, member_name
 from dqlite_py.system.escaping import printable
 
 WRAP_COLUMNS = 80
@@ -266,7 +267,8 @@ def leader_command() -> None:
 def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Transfer leadership to another member.
 
-    Without an argument, the most up-to-date voter becomes the leader.
+    Without an argument, the up-to-date voter with the highest --leader-priority becomes the leader.
+    The transfer overrides the priorities for an hour, or until the leader changes again.
 
     \b
     Example:
@@ -287,11 +289,19 @@ def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOpt
 
 
 def best_successor(view: ClusterView, leader_id: int) -> int:
-    """Return the id of the most up-to-date voter except the leader. Raises CallRefused if none."""
+    """Return the id of the voter that should replace the leader. Raises CallRefused if none.
+
+    That is the one with the highest priority among those that have all committed entries, or else
+    the most up-to-date one.
+    """
+    committed = max_commit_index(view)
+
+    def rank(report: ServerReport) -> tuple[int, int]:
+        priority = report.description.leader_priorities.get(report.member_id, DEFAULT_LEADER_PRIORITY)
+        return priority if (report.last_log_index or 0) >= committed else -1, report.status.raftAppliedIndex
+
     voters = {
-        one.member_id: one.status.raftAppliedIndex
-        for one in view.reports
-        if one.member_id != leader_id and not one.status.isLearner
+        one.member_id: rank(one) for one in view.reports if one.member_id != leader_id and not one.status.isLearner
     }
     if not voters:
         raise CallRefused(f"cannot reach another voter: {RUN_STATUS_ADVICE}")

@@ -127,6 +127,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "auth_enabled": report.description.auth_enabled if is_current else None,
         "databases_near_quota": list(map(_usage_row, report.description.databases_near_quota)) if is_current else None,
         "webhooks": list(map(webhook_row, report.description.webhooks)),
+        "leader_priority": report.description.leader_priorities.get(report.member_id),
     }
 
 
@@ -173,11 +174,21 @@ def _print_members(view: ClusterView, *, everybody: bool) -> None:
     if len(versions) > 1:
         parts = "; ".join(f"{one} on {', '.join(names)}" for one, names in versions.items())
         click.echo(f"SQLite versions differ: {parts}.")
+    _print_leader_priorities(view)
     if view.auth_enabled is not None:
         click.echo(f"Authentication: {'enabled' if view.auth_enabled else 'disabled'}")
     if view.webhooks:
         lag = format_duration(max(webhook.lag_s for webhook in view.webhooks))
         click.echo(f"Webhooks: {len(view.webhooks)}, longest lag {lag}")
+
+
+def _print_leader_priorities(view: ClusterView) -> None:
+    """Print the servers' leader priorities, the highest first, unless they are all equal."""
+    known = {key: value for report in view.reports for key, value in report.description.leader_priorities.items()}
+    named = [(known[member.ID], member_name(view, member.ID)) for member in view.members if member.ID in known]
+    if len({priority for priority, _ in named}) > 1:
+        named.sort(key=lambda pair: (-pair[0], pair[1]))
+        click.echo(f"Leader priorities: {', '.join(f'{name}={priority}' for priority, name in named)}")
 
 
 def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:

@@ -83,16 +83,17 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
 def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[IneffectiveSettingNotice]:
     """Return warnings for settings that do not apply to this kind of member.
 
-    A witness (a member that only votes) ignores client settings. A regular server ignores
-    ``--witness-log-mib``.
+    A witness (a member that only votes) ignores client settings and the leader priority. A regular
+    server ignores ``--witness-log-mib``.
     """
     if is_witness:
-        reason = "a witness serves no clients"
-        names = ("listen-client-urls", "advertise-client-urls", "cluster-name", "sql-extension")
-        given = [sources.find(name) for name in names]
+        client_settings = ("listen-client-urls", "advertise-client-urls", "cluster-name", "sql-extension")
+        reasons = dict.fromkeys(client_settings, "a witness serves no clients")
+        reasons["leader-priority"] = "a witness always passes leadership on to a server"
     else:
-        reason, given = "it applies only with --witness", [sources.find("witness-log-mib")]
-    return [IneffectiveSettingNotice(one.source, reason) for one in given if one is not None]
+        reasons = {"witness-log-mib": "it applies only with --witness"}
+    given = [(sources.find(name), reason) for name, reason in reasons.items()]
+    return [IneffectiveSettingNotice(value.source, reason) for value, reason in given if value is not None]
 
 
 def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> None:

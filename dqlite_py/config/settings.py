@@ -23,6 +23,7 @@ from dqlite_py.errors import InvalidSetting
 ELECTION_TIMEOUT_MAX_MS = 50_000  # etcd's upper bound
 ELECTION_TIMEOUT_MIN_HEARTBEATS = 5  # etcd's lower bound
 ELECTION_TIMEOUT_GROWTH_MAX = 10
+DEFAULT_LEADER_PRIORITY = 1
 DEFAULT_SNAPSHOT_COUNT = 10_000
 DEFAULT_QUOTA_BYTES = 2 * 1024**3  # etcd's default, selected by 0
 MAX_STREAMS = 2**32 - 1  # etcd's default, math.MaxUint32
@@ -103,7 +104,7 @@ class MemberConfig:
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Raft settings: timeouts, log trimming, pre-vote and learners."""
+    """Raft settings: timeouts, log trimming, pre-vote, leader priority and learners."""
 
     TOPIC: ClassVar[Topic] = Topic.RAFT
 
@@ -139,6 +140,14 @@ class RaftConfig:
     )
     pre_vote: bool = setting(
         "pre-vote", parsing.parse_bool, True, "Check that an election can be won before starting it."
+    )
+    leader_priority: int = setting(
+        "leader-priority",
+        parsing.integer_parser(0, 100),
+        DEFAULT_LEADER_PRIORITY,
+        "Preference for this server as the leader, from 0 to 100. Leadership moves to the healthy server with the "
+        "highest priority. With 0, the server leads only as a last resort.",
+        placeholder="N",
     )
     max_learners: int = setting(
         "max-learners",

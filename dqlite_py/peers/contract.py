@@ -72,6 +72,7 @@ class PeerIdentity:
     sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
     former_cluster_ids: frozenset[int] = frozenset()
     """The clusters from which a reset created this one. Their members get removal notices."""
+    leader_priority: int | None = None  # None for a witness
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +87,7 @@ class PeerInfo:
     peer_urls: tuple[str, ...] = ()
     sqlite_version: str = ""  # empty if the peer's release does not send it
     sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
+    leader_priority: int | None = None  # None for a witness, or if the peer's release has no priorities
 
 
 @dataclass(frozen=True, slots=True)

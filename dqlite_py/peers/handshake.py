@@ -233,7 +233,8 @@ class Handshaker:
             if available_bytes >= 0:
                 urls.append(url)
         own = self.identity
-        fields = {"product": own.product_version, "sqlite": own.sqlite_version, "peer_urls": urls}
+        versions = {"product": own.product_version, "sqlite": own.sqlite_version}
+        fields = {**versions, "peer_urls": urls, "priority": own.leader_priority}
         return fields | ({"sql_extensions": dict(own.sql_extensions)} if own.sql_extensions else {})
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
@@ -340,7 +341,8 @@ def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
             dialled = tuple(url for url in urls if _is_dialable(url))
             sql_extensions = _extensions([extensions.get("sql_extensions")])
             versions = {str(name): str(reported) for name, reported in sql_extensions.items()}
-            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")), versions)
+            priority = value if isinstance(value := extensions.get("priority"), int) else None
+            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")), versions, priority)
         case _:
             return PeerInfo(version)
 

@@ -41,6 +41,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.handoffs import FullDiskHandoff, OneWayLinkHandoff, StalledDiskHandoff
+from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL, PriorityHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.network.addresses import PeerAddressDiscovery, PeerUrlPublisher
@@ -213,6 +214,7 @@ class ReplicaComponents:
             former_cluster_ids=settings.former_clusters,
             sqlite_version=SQLITE_VERSION,
             sql_extensions=settings.sql_extensions.versions,
+            leader_priority=env.limits.leader_priority,
         )
         self.transport = transport = PeerTransport(
             self.seams.network,
@@ -240,7 +242,12 @@ class ReplicaComponents:
         self.router = LeaderRouter(env, leadership, driver, transport, machine, self.read_barrier)
         self.membership = MembershipChanger(env, raft, driver, leadership, transport)
         leadership.add_listener(self.membership)
-        self.member_calls = MembershipCalls(env, self.router, self.membership, self.settings.make_member_id)
+        self._priority_handoff = PriorityHandoff(
+            env, raft, transport, leadership, self.membership, self._why_unfit_to_lead
+        )
+        self.member_calls = MembershipCalls(
+            env, self.router, self.membership, self._priority_handoff, self.settings.make_member_id
+        )
 
     def _build_apply_path(self, datadir: DataDir, commit: int) -> None:
         env, raft, databases = self.env, self.raft, self.databases
@@ -283,6 +290,8 @@ class ReplicaComponents:
         register = self.router.register
         register("log.held", self.membership.serve_match_indexes)
         register(SPACE_REPORT_CALL, self.space_monitor.serve_space_report)
+        register(FITNESS_CALL, self._priority_handoff.serve_fitness)
+        register(HOLD_CALL, self._priority_handoff.serve_hold)
         register("snapshot.begin", self.snapshot_receiver.serve_begin)
         register("snapshot.chunk", self.snapshot_receiver.serve_chunk)
         register(page_reuse.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_reuse_matching_pages)
@@ -323,6 +332,16 @@ class ReplicaComponents:
         self._log_preallocator.allocate_if_needed()
         self._stalled_disk_handoff.transfer_if_stalled()
         self._full_disk_handoff.transfer_if_blocked()
+        self._priority_handoff.poll_if_due()
+
+    def _why_unfit_to_lead(self) -> str:
+        """Return the local problem that would make this member a poor leader, or an empty string."""
+        space = self.measure_space()
+        if self.driver.is_log_full or self.checkpointer.lacks_space or space.available_bytes < space.floors.sql_bytes:
+            return "its disk is nearly full"
+        if any(hosted.damage.page_numbers for hosted in self.databases.hosted):
+            return "it has a damaged database file"
+        return "it is overloaded" if self.peer_latency.is_overloaded else ""
 
     def measure_space(self) -> SpaceReport:
         """Return this member's free-space report. Raises DiskFailed."""

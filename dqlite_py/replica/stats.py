@@ -14,6 +14,7 @@ class ReplicaStats:
         self.counters = components.counters
         self.connected_peers = components.transport.connected_peers
         self.recommended_election_timeouts_ms = components.peer_latency.recommended_timeouts_ms
+        self.leader_priorities = components.membership.leader_priorities
 
     @property
     def leader_changes_seen(self) -> int:

@@ -137,6 +137,7 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
         catch_up_entries=raft.catch_up_entries,
         max_learners=raft.max_learners,
         pre_vote=raft.pre_vote,
+        leader_priority=raft.leader_priority,
         slow_apply_s=config.observability.slow_apply_threshold_s,
         max_caller_thread_readers=direct_readers,
         scrub_bytes_per_s=config.maintenance.page_check_mib_per_s << 20,

@@ -21,6 +21,7 @@ OWN = (
     *("snapshot-schedule", "snapshot-retention", "snapshot-dir", "snapshot-changes"),
     *("snapshot-max-age", "snapshot-mirror", "snapshot-recipients"),
     *("downgrade-window", "page-check-rate", "sql-min-cpu-percent", "witness", "witness-log-mib"),
+    "leader-priority",
 )
 
 # etcd's default for each supported flag whose default differs here.

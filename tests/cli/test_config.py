@@ -66,6 +66,8 @@ def test_a_file_replaces_other_sources_and_warns_of_them() -> None:
     [
         ({"witness-log-mib": "64"}, ["--witness-log-mib"]),
         ({"witness": "true", "witness-log-mib": "64"}, []),
+        ({"witness": "true", "leader-priority": "0"}, ["--leader-priority"]),
+        ({"leader-priority": "0"}, []),
         ({"witness": "true", "listen-client-urls": "http://h:1"}, ["--listen-client-urls"]),
     ],
 )

@@ -302,6 +302,16 @@ def test_authentication_is_shown_if_any_server_reports_it(enabled: bool | None, 
     assert [row["auth_enabled"] for row in rows] == [None, enabled]
 
 
+@pytest.mark.parametrize(("priorities", "shown"), [({}, []), ({1: 1, 2: 1}, []), ({1: 0, 2: 3}, ["n2=3", "n1=0"])])
+def test_leader_priorities_are_listed_if_they_differ(capsys, priorities: dict[int, int], shown: list[str]) -> None:
+    servers = [FakeStatus(number, f"n{number}", leader_priorities=priorities) for number in (1, 2)]
+    with fake_status_servers(*servers) as endpoints:
+        table = status(capsys, endpoints)[1]
+        rows = json.loads(status(capsys, endpoints, "-o", "json")[1])
+    assert re.findall(r"n\d=\d", table) == shown
+    assert [row["leader_priority"] for row in rows] == [priorities.get(1), priorities.get(2)]
+
+
 def test_full_databases_are_listed_without_failing_the_check(capsys) -> None:
     usage = [admin_pb2.DatabaseUsage(name=f"db{size}", size_bytes=size, quota_bytes=100) for size in range(99, 107)]
     with fake_status_servers(FakeStatus(1, "n1", auth_enabled=False, databases_near_quota=usage)) as endpoints:

@@ -40,6 +40,7 @@ class FakeStatus:
     backups: Sequence[admin_pb2.BackupDestination] = ()
     auth_enabled: bool | None = None  # None: not reported, as before version 0.3.0
     databases_near_quota: Sequence[admin_pb2.DatabaseUsage] = ()
+    leader_priorities: dict[int, int] = field(default_factory=dict)
     port: int = 0
     asked: int = field(default=0, init=False)
 
@@ -71,6 +72,7 @@ class FakeStatus:
             backup_destinations=self.backups,
             auth_enabled=self.auth_enabled,
             databases_near_quota=self.databases_near_quota,
+            leader_priorities=self.leader_priorities,
         )
 
 

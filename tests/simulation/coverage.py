@@ -16,6 +16,7 @@ COVERAGE_EVENTS = (
     "elections",
     "leader changes",
     "transfers",
+    "transfers by priority",
     "speculation rollbacks",
     "snapshots installed",
     "membership changes",

@@ -122,11 +122,19 @@ class SimServer(SqlReplica):
 
     def settings(self) -> ReplicaSettings:
         limits = self.cluster.limits
+        if self.cluster.seed % 2:  # the priority may change with every start
+            priority = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/priority").randrange(3)
+            limits = replace(limits, leader_priority=priority, min_leader_probation_s=0.1)
         if self.drift > 1:  # sleeps ignore drift, so shorten the tick instead
             limits = replace(limits, tick_interval_s=limits.tick_interval_s / self.drift)
         return replace(
             super().settings(), limits=limits, make_member_id=lambda urls, _now_s, _taken: number_of(urls[0])
         )
+
+    def _trace(self, text: str) -> None:
+        super()._trace(text)
+        if text.startswith("transferring leadership to a server with a higher"):
+            self.cluster.coverage.hit("transfers by priority")
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         self._observe()

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
+
+DEFAULT_LEADER_PRIORITY: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,8 @@ class ReplicaLimits:
     max_learners: int = 1
     max_databases: int = 500  # each uses 1 descriptor and 0.1 MB when idle, 9 and 1 MB in use
     pre_vote: bool = True
+    leader_priority: int = DEFAULT_LEADER_PRIORITY  # see ``members.leader_priority``
+    min_leader_probation_s: float = 10.0  # how long a preferred server must be healthy before it leads
     scrub_bytes_per_s: int = 4 << 20  # 0 disables the background scrubber
     scrub_pause_s: float = 24 * 3600.0  # between two full scrubs
     use_page_deltas: bool = True  # log pages as deltas once all members support that

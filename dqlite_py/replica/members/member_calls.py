@@ -11,6 +11,7 @@ import msgpack
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import pack_member, unpack_member
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.members.leader_priority import PriorityHandoff
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.write.routing import LeaderRouter
 
@@ -26,11 +27,17 @@ class MembershipCalls:
     """
 
     def __init__(
-        self, env: ReplicaEnv, router: LeaderRouter, membership: MembershipChanger, make_member_id: MemberIdFactory
+        self,
+        env: ReplicaEnv,
+        router: LeaderRouter,
+        membership: MembershipChanger,
+        priority_handoff: PriorityHandoff,
+        make_member_id: MemberIdFactory,
     ) -> None:
         self._env = env
         self._router = router
         self._membership = membership
+        self._priority_handoff = priority_handoff
         self._make_member_id = make_member_id
         router.register("member.add", self._serve_add)
         router.register("member.remove", self._serve_remove)
@@ -122,5 +129,8 @@ class MembershipCalls:
         await self._router.call_leader("leader.transfer", msgpack.packb(target_id), self._env.limits.request_timeout_s)
 
     async def _serve_transfer(self, payload: bytes) -> bytes:
-        await self._membership.transfer_leadership(msgpack.unpackb(payload))
+        target_id = msgpack.unpackb(payload)
+        await self._membership.transfer_leadership(target_id)
+        if target_id:  # only an operator names the target
+            await self._priority_handoff.hold_after_manual_transfer(target_id)
         return b""

@@ -44,6 +44,7 @@ from dqlite_py.replica.consensus.member_changes import (
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.limits import DEFAULT_LEADER_PRIORITY
 from dqlite_py.replica.write.leadership import Leadership
 
 _REQUEST_ID_BYTES = 16
@@ -200,13 +201,29 @@ class MembershipChanger:
         members = self._catalog().members
         return {m.id for m in members if not m.is_witness and m.id != self._env.member_id}
 
+    def leader_priorities(self) -> dict[int, int]:
+        """Return the leader priority of this server, and of each other one that has reported its own."""
+        infos = self._transport.peer_infos()
+        known = {key: info.leader_priority for key, info in infos.items() if info.leader_priority is not None}
+        return known | {self._env.member_id: self._env.limits.leader_priority}
+
+    def _successor_rank(self, voter: int) -> tuple[int, int]:
+        """Return a sort key that is greatest for the best successor of this leader.
+
+        That is the voter with the highest priority among those that have all committed entries, or
+        else the one with the longest log. Writes are blocked until the successor has caught up.
+        """
+        match = self._raft.progress[voter].match
+        priority = self.leader_priorities().get(voter, DEFAULT_LEADER_PRIORITY)
+        return priority if match >= self._raft.commit else -1, match
+
     def _begin_transfer(self, is_available: Callable[[int], bool]) -> None:
-        """Start a leadership transfer to the available server with the longest log."""
+        """Start a leadership transfer to the best available server."""
         others = [each for each in self._catalog().voting_server_ids() if each != self._env.member_id]
         candidates = [each for each in others if is_available(each) and each in self._raft.progress]
         if not candidates:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
-        self._raft.transfer_leader(max(candidates, key=lambda candidate: self._raft.progress[candidate].match))
+        self._raft.transfer_leader(max(candidates, key=self._successor_rank))
         self._driver.schedule_outputs()
 
     def _check_healthy(self) -> None:
@@ -265,8 +282,8 @@ class MembershipChanger:
     async def transfer_leadership(self, target_id: int, *, avoid: Collection[int] = ()) -> None:
         """Transfer leadership to ``target_id``, and wait until that member leads.
 
-        If ``target_id`` is 0, the most up-to-date voter is chosen, preferring connected ones and
-        then those not in ``avoid``. See section 3.10 of the Raft dissertation.
+        If ``target_id`` is 0, an up-to-date voter is chosen, preferring connected ones, then those
+        not in ``avoid``, and then a high priority. See section 3.10 of the Raft dissertation.
 
         Raises NotLeader unless this member leads, BadLeaderTransferee if the target is not a voting
         server, or RequestTimeout.
@@ -282,8 +299,8 @@ class MembershipChanger:
             # Writes are blocked until the target takes over.
             connected = self._transport.connected_peers()
 
-            def rank(voter: int) -> tuple[bool, bool, int]:
-                return voter in connected, voter not in avoid, raft.progress[voter].match
+            def rank(voter: int) -> tuple[bool, bool, tuple[int, int]]:
+                return voter in connected, voter not in avoid, self._successor_rank(voter)
 
             target_id = max(others, key=rank)
         if target_id not in voters:

@@ -54,6 +54,11 @@ class PeerLatencyMonitor:
         self._total_lateness = 0.0  # in election timeouts
         self._overloaded_until_s = -math.inf
 
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether this member's event loop has recently been persistently late."""
+        return self._env.clock.now_s() < self._overloaded_until_s
+
     def _peers(self) -> Mapping[int, PeerCounters]:
         return {one: self._transport.counters.peers[one] for one in self._transport.peer_ids()}
 
