@@ -16,12 +16,14 @@ from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, get_meta, set
 from dqlite_py.replica.contract import SqlConnection
 
 # A step examines at least this many rows. Each deleted row dirties an index page, which it may
-# share with other rows of the step, so large steps are cheaper per row. A step occupies the writer
-# for 10 to 30 ms.
-MIN_STEP_ROWS = 500
+# share with other rows of the step, so large steps are cheaper per row. But a client's write waits
+# for a whole step, which takes about 5 ms at this size.
+MIN_STEP_ROWS = 125
 MAX_STEP_GROWTH = 8  # a step examines up to this many times more rows if few are deleted
 # Limit on the values examined: SQLite reads every page of a large value to free it.
-MAX_STEP_BYTES = 8 << 20
+MAX_STEP_BYTES = 2 << 20
+MAX_LOAD_FACTOR = 4  # a step is up to this many times larger under a heavy write load
+_REVISIONS_PER_LOAD_FACTOR = 64  # about half of the rows of a step
 _NEXT_ROWS_SQL = """SELECT id, ifnull(length(value), 0) FROM revisions WHERE id>=? AND id<?
     ORDER BY id LIMIT ?"""
 _OLDER_ROWS_SQL = """SELECT older.id FROM revisions AS met CROSS JOIN revisions AS older
@@ -60,6 +62,27 @@ def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: 
     set_meta(session, store.META_REVISION_FLOOR, revision)
 
 
+class WriteLoadMeter:
+    """Enlarges the steps of a compaction while clients write faster than small steps can delete.
+
+    Steps alternate with batches of client writes, and a full batch adds more rows than a small step
+    deletes.
+    """
+
+    def __init__(self) -> None:
+        self._revision: int | None = None
+
+    def next_factor(self, revision: int) -> int:
+        """Return the factor by which to enlarge the next step, given the store's current revision."""
+        added = 0 if self._revision is None else revision - self._revision
+        self._revision = revision
+        return min(MAX_LOAD_FACTOR, 1 + max(0, added) // _REVISIONS_PER_LOAD_FACTOR)
+
+    def reset(self) -> None:
+        """Ignore the writes from now until the next step, because a compaction has ended."""
+        self._revision = None
+
+
 class CompactionStepSizer:
     """Chooses how many history rows each step of a compaction examines.
 
@@ -69,10 +92,11 @@ class CompactionStepSizer:
 
     def __init__(self) -> None:
         self._growth = 1
+        self.load = WriteLoadMeter()
 
     @property
     def max_rows(self) -> int:
-        """The maximum number of history rows that the next compaction step examines."""
+        """The maximum number of history rows that the next step examines, before the load factor."""
         return MIN_STEP_ROWS * self._growth
 
     def adjust(self, scattered: int, adjacent: int) -> None:
@@ -175,15 +199,17 @@ def run_compaction_step(session: SqlConnection, target: int, step_size: Compacti
         return True
     cursor = _mark_started(session, target)
     end, last = store.first_row_id_after_revision(target), target << MAIN_REVISION_SHIFT
-    next_start = _next_step_start(session, cursor, end, step_size.max_rows)
+    factor = step_size.load.next_factor(store.current_revision(session))
+    next_start = _next_step_start(session, cursor, end, factor * step_size.max_rows, factor * MAX_STEP_BYTES)
     stop = end if next_start is None else next_start
     # If revision ``target`` deleted a key and put it again, both rows are kept for watchers.
     scattered = _delete_matching(session, _OLDER_ROWS_SQL, (cursor, stop, min(cursor, last)))
     adjacent = _delete_matching(session, _SUPERSEDED_ROWS_SQL, (cursor, min(stop, last), end))
-    step_size.adjust(scattered, adjacent)
+    step_size.adjust(scattered // factor, adjacent // factor)
     if next_start is not None:
         set_meta(session, store.META_COMPACT_CURSOR, stop)
         return False
+    step_size.load.reset()
     _mark_finished(session, target)
     return True
 
@@ -199,15 +225,15 @@ def _delete_rows(session: SqlConnection, ids: Sequence[int]) -> None:
     session.executemany(_DELETE_ROW_SQL, [(row_id,) for row_id in ids])
 
 
-def _next_step_start(session: SqlConnection, cursor: int, end: int, max_rows: int) -> int | None:
+def _next_step_start(session: SqlConnection, cursor: int, end: int, max_rows: int, max_bytes: int) -> int | None:
     """Return the id of the history row at which the next compaction step starts.
 
     The current step starts at ``cursor``, and examines at most ``max_rows`` rows and about
-    ``MAX_STEP_BYTES`` of values. Returns None if the current step reaches ``end``.
+    ``max_bytes`` of values. Returns None if the current step reaches ``end``.
     """
     size_bytes = 0
     for count, (row_id, value_bytes) in enumerate(list(session.execute(_NEXT_ROWS_SQL, (cursor, end, max_rows + 1)))):
-        if count == max_rows or size_bytes >= MAX_STEP_BYTES:
+        if count == max_rows or size_bytes >= max_bytes:
             return int(row_id)
         size_bytes += value_bytes
     return None

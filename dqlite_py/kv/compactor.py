@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Protocol
@@ -15,7 +15,7 @@ from dqlite_py import errors
 from dqlite_py.kv import hashkv, store
 from dqlite_py.kv.commands import CompactRowsRequest, KvCommand, KvCommandKind
 from dqlite_py.kv.committed_reader import CommittedReader
-from dqlite_py.kv.compaction import MAX_STEP_BYTES, is_index_scan_cheaper
+from dqlite_py.kv.compaction import MAX_STEP_BYTES, WriteLoadMeter, is_index_scan_cheaper
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.superseded import superseded_row_batches
 from dqlite_py.loop.client_context import CURRENT_CLIENT
@@ -23,7 +23,7 @@ from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
-MAX_STEP_PAGES = 900  # pages that one step may dirty if its rows were found by an index scan
+MAX_STEP_PAGES = 225  # pages that one step may dirty if its rows were found by an index scan
 STEPS_IN_FLIGHT = 2  # one step executes while the previous one is being replicated
 _RETRY_DELAY_S = 1.0
 MAX_PIN_WAIT_S = 60.0  # longest wait for range responses that were in progress at the compaction
@@ -143,7 +143,7 @@ class Compactor:
                 slots.release()
 
         async with (
-            aclosing(superseded_row_batches(self._reader, revision, MAX_STEP_PAGES, MAX_STEP_BYTES)) as batches,
+            aclosing(self._step_row_ids(revision)) as batches,
             asyncio.TaskGroup() as steps,
         ):
             try:
@@ -158,6 +158,19 @@ class Compactor:
         if is_complete and self._should_continue(revision):
             await slots.acquire()
             await delete(CompactRowsRequest(revision, (), is_final=True))
+
+    async def _step_row_ids(self, revision: int) -> AsyncGenerator[list[int], None]:
+        """Yield the ids of the obsolete rows for each step. Under a heavy write load, a step has several batches."""
+        load, ids, missing = WriteLoadMeter(), list[int](), 0
+        async with aclosing(superseded_row_batches(self._reader, revision, MAX_STEP_PAGES, MAX_STEP_BYTES)) as batches:
+            async for batch in batches:
+                ids += batch
+                missing = (missing or load.next_factor(self._machine.revision)) - 1
+                if not missing:
+                    yield ids
+                    ids = []
+        if ids:
+            yield ids
 
     async def _store_hash(self, revision: int) -> None:
         """Compute and store the HashKV checksum at the compact revision ``revision``.

@@ -35,7 +35,7 @@ _DENSITY_SCAN_ROWS: Final = 10 * _DENSITY_SAMPLE_ROWS  # limit on the rows scann
 _DENSITY_SAMPLES: Final = 8  # number of intervals between samples
 # Smaller bands must gain this factor, because they read more table pages.
 _MIN_BAND_GAIN: Final = 1.05
-_MAX_STEP_ROWS: Final = 3000  # about 20 ms on the writer thread
+_MAX_STEP_ROWS: Final = 750  # about 5 ms on the writer thread
 _PAGE_BYTES: Final = 4096
 _ROW_OVERHEAD_BYTES: Final = 25  # size of a table row without its key and value
 _INDEX_ENTRY_OVERHEAD_BYTES: Final = 12  # size of an index entry without its key

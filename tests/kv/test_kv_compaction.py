@@ -267,6 +267,37 @@ def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
     assert len(etcd.stored_revisions()) == 1
 
 
+@pytest.mark.parametrize("scans_index", [False, True])
+def test_steps_grow_only_while_clients_write_faster_than_small_steps_delete(
+    monkeypatch: pytest.MonkeyPatch, scans_index: bool
+) -> None:
+    monkeypatch.setattr(compaction, "MAX_STEP_BYTES", 1000)
+    monkeypatch.setattr(compactor, "MAX_STEP_BYTES", 1000)
+    monkeypatch.setattr(compaction, "_REVISIONS_PER_LOAD_FACTOR", 3)
+    monkeypatch.setattr(compactor, "is_index_scan_cheaper", lambda _: scans_index)
+
+    def most_rows_per_step(puts_per_step: int) -> int:
+        etcd, deleted = SingleEtcd(), list[int]()
+        for _ in range(33):
+            etcd.put(b"k", bytes(500))
+        write_batch = etcd.replica.write_batch
+
+        def write_beside_clients(batch: Sequence[KvCommand]) -> list[Any]:
+            before = len(etcd.stored_revisions())
+            results = write_batch(batch)
+            deleted.append(before - len(etcd.stored_revisions()))
+            write_batch([KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"other"))] * puts_per_step)
+            return results
+
+        monkeypatch.setattr(etcd.replica, "write_batch", write_beside_clients)
+        run_virtual(partial(run_compactor, etcd, etcd.machine.revision))
+        assert sum(deleted) == 32
+        return max(deleted)
+
+    assert most_rows_per_step(1) == 2
+    assert most_rows_per_step(20) == 2 * compaction.MAX_LOAD_FACTOR
+
+
 def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
     etcd = SingleEtcd()
