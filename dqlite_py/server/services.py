@@ -47,6 +47,7 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.quota import StorageQuota
 from dqlite_py.kv.service import AuthCommandWriter, KvService
+from dqlite_py.kv.shrinker import AutoShrinker
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -173,6 +174,7 @@ class ServerServices:
         self.background_tasks += [
             self.lease_service.run,
             compactor.Compactor(replica, machine).run,
+            AutoShrinker(replica, machine, self._world.clock.now_s).run,
             self._corruption.run,
             *self._auto_compaction(),
         ]

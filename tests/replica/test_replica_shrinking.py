@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ import pytest
 
 from dqlite_py.errors import Compacted, DqliteError
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenarios import assert_identical, put, run_scenario
@@ -20,6 +21,18 @@ from tests.kit.sim_scenarios import assert_identical, put, run_scenario
 ROUNDS = 4
 PATIENCE_S = 60.0  # longer than any request takes on a running member
 ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+class AutoShrinkingReplica(SimReplica):
+    def services(self) -> list[Coroutine[Any, Any, None]]:
+        limits = ShrinkLimits(sample_interval_s=0.1, min_window_s=0.3, max_window_s=0.3, min_gain_bytes=1)
+        shrinker = AutoShrinker(self.replica, self.machine, asyncio.get_running_loop().time, limits)
+        return [*super().services(), shrinker.run()]
+
+
+class AutoShrinkingCluster(SimCluster):
+    def make_member(self, number: int) -> SimReplica:
+        return AutoShrinkingReplica(self, number)
 
 
 class ShrinkingScenario:
@@ -77,6 +90,14 @@ class ShrinkingScenario:
 
         await self.insist(shrink)
 
+    async def wait_until_shrunk(self) -> None:
+        def is_small() -> bool:
+            leader = self.cluster.leader
+            return leader is not None and leader.replica.db_size_bytes < 40_000
+
+        await self.cluster.wait_for(is_small, "the database shrinks by itself")
+        self.shrunk += 1
+
     async def trouble(self) -> None:
         """Keep crashing members and transferring leadership, while a majority stays up."""
         while True:
@@ -94,8 +115,8 @@ class ShrinkingScenario:
             await member.start()
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "is_automatic"), [*((seed, False) for seed in range(5)), (5, True)])
+def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: int, is_automatic: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         course = ShrinkingScenario(cluster)
         trouble = asyncio.ensure_future(course.trouble())
@@ -103,7 +124,7 @@ def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: in
             await course.fill(number)
             await course.empty()
             await course.insist(lambda member, n=number: put(member, b"kept%d" % n))  # type: ignore[misc]
-            await course.defragment()
+            await (course.wait_until_shrunk() if is_automatic else course.defragment())
         assert not trouble.done()
         trouble.cancel()
         await asyncio.wait([trouble])
@@ -115,4 +136,4 @@ def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: in
         assert course.shrunk
         assert course.troubles
 
-    run_scenario(tmp_path, scene, seed=seed)
+    run_scenario(tmp_path, scene, seed=seed, kind=AutoShrinkingCluster if is_automatic else SimCluster)

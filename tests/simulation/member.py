@@ -25,6 +25,7 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.kv.compactor import Compactor
+from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
 from dqlite_py.kv.store import FIRST_REVISION
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.raft import Message, Role
@@ -47,6 +48,7 @@ T = TypeVar("T")
 REQUEST_LIMIT_S = 12.0
 REFUSALS = (CorruptFile, NewerFormat, StartRefused)
 _SHOW_AGAIN_S = 0.002
+SHRINK_LIMITS = ShrinkLimits(sample_interval_s=0.5, min_window_s=0.5, max_window_s=1.0, min_gain_bytes=1)
 WATCH_LIMITS = WatchLimits(progress_interval_s=3.0, stream_min_bytes=4 << 10, stream_max_bytes=16 << 10)
 
 
@@ -148,7 +150,8 @@ class SimServer(SqlReplica):
         self.hub = WatchHub(replica, machine, StoredHistory(), WATCH_LIMITS, life)
         machine.subscribe_revision(self.hub.on_revision)
         compactor = Compactor(replica, machine)
-        return [replica.run(), compactor.run(), self.leases.run(), self.hub.run()]
+        shrinker = AutoShrinker(replica, machine, clock.now_s, SHRINK_LIMITS)
+        return [replica.run(), compactor.run(), shrinker.run(), self.leases.run(), self.hub.run()]
 
     async def start(self) -> None:
         self.expected_to_stop = False
