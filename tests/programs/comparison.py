@@ -10,6 +10,7 @@ from random import Random
 import dqlite_py
 from tests.changes.feed_copy import apply_changes
 from tests.programs.contents import TABLES, assert_same, contents, typed
+from tests.programs.functions import register_functions
 from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Step, StepGenerator, run_step
 
 TIMEOUT_S = 60
@@ -21,11 +22,12 @@ REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transact
 class ComparedClient:
     """A connection to the cluster, a matching one to the model, and a generator of their steps."""
 
-    def __init__(self, stack, url, path, random, *, temporary):
+    def __init__(self, stack, url, path, random, *, temporary, functions):
+        self._functions = functions
         self._stack, self._url, self._path = stack, url, path
         self._level = random.choice(("DEFERRED", None))
         self._connect()
-        self.generator = StepGenerator(random, self.model, temporary=temporary)
+        self.generator = StepGenerator(random, self.model, temporary=temporary, functions=functions)
         self.others_were_active = False
 
     def _connect(self):
@@ -33,6 +35,8 @@ class ComparedClient:
         self.model = sqlite3.connect(self._path, isolation_level=self._level, cached_statements=0)
         for end in (self.real, self.model):
             self._stack.callback(end.close)
+            if self._functions:
+                register_functions(end)
         self.model.execute("PRAGMA synchronous = OFF")
         self.versions = self.data_versions()
         self.committed_temporary_names = []
@@ -60,7 +64,8 @@ class ComparedClient:
 class Comparison:
     """Two clients on different members that alternate, between transactions, on one database."""
 
-    def __init__(self, cluster, directory, seed, *, kills, temporary=False):
+    def __init__(self, cluster, directory, seed, *, kills, temporary=False, functions=False):
+        self._functions = functions
         self._temporary = temporary
         self._cluster, self._seed, self._kills = cluster, seed, kills
         self._path = directory / f"model{seed}.sqlite"
@@ -77,7 +82,14 @@ class Comparison:
             self._switch_the_feed_on(admin)
             feed = self._stack.enter_context(closing(admin.changes()))
             self._clients = [
-                ComparedClient(self._stack, self._url(""), self._path, self._random, temporary=self._temporary)
+                ComparedClient(
+                    self._stack,
+                    self._url(""),
+                    self._path,
+                    self._random,
+                    temporary=self._temporary,
+                    functions=self._functions,
+                )
                 for _ in range(2)
             ]
             try:
@@ -103,6 +115,8 @@ class Comparison:
     def _connect(self, suffix, endpoints=None):
         url = self._url(suffix, endpoints)
         connection = dqlite_py.connect(url, autocommit=True, timeout=TIMEOUT_S)
+        if self._functions:
+            register_functions(connection)
         return self._stack.enter_context(closing(connection))
 
     def _run_client_steps(self, client):
@@ -189,11 +203,13 @@ class Comparison:
 
     def _check_dump(self, connection, expected):
         with closing(sqlite3.connect(":memory:")) as copy:
+            register_functions(copy)
             copy.executescript("\n".join(connection.iterdump()))
             assert_same(contents(copy, WORDS), expected, "dump")
 
     def _check_feed(self, feed, model):
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
+            register_functions(copy)
             for event in feed:
                 apply_changes(copy, event.changes)
                 if any(change.get("sql") == LAST_CHANGE for change in event.changes):

@@ -91,7 +91,8 @@ def program(seed, length, *, isolation_level="DEFERRED", large_bytes=400_000):
 class StepGenerator:
     """Chooses steps that suit the current state of ``model``, on which the caller runs them."""
 
-    def __init__(self, random, model, large_bytes=400_000, *, temporary=False):
+    def __init__(self, random, model, large_bytes=400_000, *, temporary=False, functions=False):
+        self._functions = functions  # whether steps call those of ``register_functions``
         self._random = random
         self._model = model
         self._temporary = temporary
@@ -113,6 +114,8 @@ class StepGenerator:
         }
         if self._temporary:
             kinds |= {self._temporary_schema_change: 4, self._copy: 3, self._temporary_migration: 1}
+        if self._functions:
+            kinds[self._function_use] = 10
         (kind,) = self._random.choices(list(kinds), list(kinds.values()))
         yield from kind()
 
@@ -274,6 +277,29 @@ class StepGenerator:
                 Step("SELECT rowid, * FROM search(?)", (self._pick(WORDS),)),
                 Step("SELECT rowid, * FROM search(?)", (self._pick(WORDS),)),
                 Step(self._pick(("DROP TABLE search", "SELECT count(*) FROM search"))),
+            )
+        )
+
+    def _function_use(self):
+        """Call Python functions from a statement, or add them to the schema for the other steps to call."""
+        table, other, number = self._table(), self._pick(TABLES), self._random.randrange(2)
+        columns = "a CHECK (size(a) <> 4), b TEXT COLLATE backwards UNIQUE, c AS (size(a)) STORED"
+        audit = "INSERT INTO audit VALUES (0, size(new.a))"
+        yield Step(
+            self._pick(
+                (
+                    f"SELECT size(a), picky(a) FROM {table}",
+                    f"SELECT a, sizes_of(a) FROM {table} WHERE typeof(a) = 'integer' GROUP BY a",
+                    f"SELECT total_of(a) OVER (ORDER BY quote(a) ROWS 1 PRECEDING) FROM {table}",
+                    f"SELECT quote(a) FROM {table} ORDER BY quote(a) COLLATE backwards LIMIT 2",
+                    f"INSERT {self._pick(CONFLICTS)} INTO {table}(a) VALUES (size({number})), (picky({number + 3}))",
+                    f"UPDATE {table} NOT INDEXED SET a = size(a) WHERE picky(a) > 2",
+                    f"DELETE FROM {table} NOT INDEXED WHERE size(a) = 3 RETURNING size(a)",
+                    f"CREATE TABLE {other}({columns})",
+                    f"CREATE INDEX i{number} ON {table}({self._pick(('size(a)', 'a COLLATE backwards'))})",
+                    f"CREATE VIEW v{number} AS SELECT size(a) AS a FROM {table}",
+                    f"CREATE TRIGGER g{number} AFTER INSERT ON {table} BEGIN {audit}; END",
+                )
             )
         )
 

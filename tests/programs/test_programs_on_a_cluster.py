@@ -31,11 +31,17 @@ def test_a_random_program_with_temporary_objects_matches_sqlite3(cluster, tmp_pa
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", range(10, 16))
+def test_a_random_program_with_python_functions_matches_sqlite3(cluster, tmp_path, seed):
+    Comparison(cluster, tmp_path, seed, kills=True, temporary=seed % 3 == 0, functions=True).run(STEPS)
+
+
+@pytest.mark.long
 def test_many_random_programs_match_sqlite3_while_leaders_are_killed(cluster, tmp_path):
     end_s = time.monotonic() + 60 * float(os.environ.get("PROGRAM_MINUTES", "5"))
     for seed in count(int(os.environ.get("PROGRAM_SEED", "100"))):
         print(f"seed {seed}")
-        Comparison(cluster, tmp_path, seed, kills=True, temporary=seed % 2 == 1).run(STEPS)
+        Comparison(cluster, tmp_path, seed, kills=True, temporary=seed % 2 == 1, functions=seed % 4 >= 2).run(STEPS)
         with closing(SqlClient(cluster.endpoints[0])) as client:
             for name in (f"p{seed}", f"p{seed}copy"):
                 client.call("DropDatabase", pb.DropDatabaseRequest(name=name))
