@@ -15,7 +15,6 @@ from sqlite3 import (
     PARSE_COLNAMES,
     PARSE_DECLTYPES,
     PrepareProtocol,
-    adapt,
     adapters,
     complete_statement,
     converters,
@@ -58,6 +57,7 @@ from dqlite_py.client.values import (
     TimeFromTicks,
     Timestamp,
     TimestampFromTicks,
+    adapt,
 )
 
 __all__ = [

@@ -8,10 +8,12 @@ from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
+from dqlite_py.client.exceptions import Error
 from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import DriverSession, ParameterValues
+from dqlite_py.client.statements import raise_if_several_statements
 
 T = TypeVar("T")
 
@@ -127,7 +129,11 @@ class AsyncCursor(CursorState):
             run = session.execute_with_functions if session.functions.is_needed else session.execute
             return run(sql, parameters, consistency)
 
-        self._set_result(await self._run(execute))
+        try:
+            self._set_result(await self._run(execute))
+        except Error as error:
+            raise_if_several_statements(sql, error)
+            raise
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:

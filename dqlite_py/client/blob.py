@@ -16,6 +16,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 
 NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()
+_MAX_OFFSET = (1 << 31) - 1
 
 
 def _contiguous_bytes(buffer: Any) -> bytes:
@@ -113,6 +114,8 @@ class AsyncBlob:
         if origin not in starts:
             raise ValueError("'origin' should be os.SEEK_SET, os.SEEK_CUR, or os.SEEK_END")
         start = starts[origin]
+        if start + offset > _MAX_OFFSET:
+            raise OverflowError("seek offset results in overflow")  # sqlite3's text
         if not 0 <= start + offset <= self._size:
             raise ValueError("offset out of blob range")
         self._position = start + offset
@@ -210,6 +213,7 @@ class Blob:
         return self._at_offset(self._index(position), lambda: self.read(1))[0]  # type: ignore[no-any-return]
 
     def __setitem__(self, position: int | slice, value: Any) -> None:
+        self.tell()  # raises if the handle is closed
         if not isinstance(position, slice):
             offset = self._index(position)
             if not 0 <= index(value) <= 0xFF:

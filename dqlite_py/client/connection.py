@@ -12,7 +12,7 @@ from operator import index
 from os import PathLike
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
-from typing import Any, Final, Literal, Never, Self, TypeVar, overload
+from typing import Any, Final, Literal, Never, Self, TypeVar, cast, overload
 
 from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
@@ -24,6 +24,8 @@ from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import DriverSession, ParameterValues, open_session
 from dqlite_py.client.settings import Settings
+from dqlite_py.client.statements import raise_if_several_statements
+from dqlite_py.client.tracing import implicit_begin_sql, trace_statement
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
 from dqlite_py.pb.sql_pb2 import Function
@@ -81,10 +83,22 @@ def named_arguments(arguments: Sequence[Any], keywords: dict[str, Any]) -> dict[
     return {**dict(zip(POSITIONAL_ARGUMENTS, arguments, strict=False)), **keywords}
 
 
+class _Uninitialized:
+    """The value of an attribute before ``__init__`` has set it. Reading it raises sqlite3's error."""
+
+    def __init__(self, class_name: str) -> None:
+        self._class_name = class_name
+
+    def __get__(self, instance: object, _owner: type) -> Any:
+        if instance is None:
+            return self
+        raise exceptions.ProgrammingError(f"Base {self._class_name}.__init__ not called.")
+
+
 class ConnectionProperties:
     """The properties and methods that ``Connection`` and ``AsyncConnection`` share."""
 
-    session: DriverSession
+    session: DriverSession = cast(Any, _Uninitialized("Connection"))
 
     @property
     def text_factory(self) -> TextFactory:
@@ -225,8 +239,9 @@ class Connection(ConnectionProperties):
                 self.session = database.open_session(given)
             else:
                 self.session = open_session(url_settings(database, given))
+            self.session.begin_sql = implicit_begin_sql(given.get("isolation_level"))
             _connect_or_close(self.session)
-        self._progress_handler: Callable[[], Any] | None = None
+        self._progress_handler: tuple[Callable[[], Any], int] | None = None  # with its interval
         self.row_factory: RowFactory | None = None
         """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
         self._lock = RLock()
@@ -267,7 +282,7 @@ class Connection(ConnectionProperties):
         if handler is None:
             return self.run(work)
         try:
-            return self.run(with_progress_handler(work, handler, self.interrupt))
+            return self.run(with_progress_handler(work, *handler, self.interrupt))
         finally:
             work.close()  # it has not started if the connection was busy
 
@@ -308,6 +323,7 @@ class Connection(ConnectionProperties):
         if level is None and not self.session.autocommit and self.in_transaction:
             self.commit()
         self.session.autocommit, self.session.isolation_level = level is None, level
+        self.session.begin_sql = implicit_begin_sql(value)
 
     @property
     def closed(self) -> bool:
@@ -326,9 +342,9 @@ class Connection(ConnectionProperties):
         if factory is None:
             return Cursor(self)
         cursor: object = factory(self)
-        if not isinstance(cursor, Cursor):
+        if not issubclass(type(cursor), Cursor):
             raise TypeError(f"factory must return a cursor, not {type(cursor).__name__}")
-        return cursor
+        return cast(Cursor, cursor)
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Cursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
@@ -377,6 +393,10 @@ class Connection(ConnectionProperties):
         committed state. ``filter`` is a LIKE pattern for the names of the tables, indexes, triggers
         and views to dump.
         """
+        self._require_open()
+        return self._dump(filter)
+
+    def _dump(self, pattern: str | None) -> Iterator[str]:
         from dqlite_py.client import dump  # few programs need it, and it loads apsw
 
         with ExitStack() as stack:
@@ -384,7 +404,7 @@ class Connection(ConnectionProperties):
                 query = dump.session_query_function(self.session, self.run)
             else:
                 query = stack.enter_context(dump.open_file_query_function(stack.enter_context(self._temporary_copy())))
-            names = (dump.schema_names_matching(query, filter) or [""]) if filter else ()
+            names = (dump.schema_names_matching(query, pattern) or [""]) if pattern else ()
             yield from dump.wrap_in_transaction(dump.dump_statements(query, names))
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
@@ -403,6 +423,20 @@ class Connection(ConnectionProperties):
                 backup_to_cluster(copy, target, how)
             else:
                 copy.backup(target, **how)
+
+    def serialize(self, *, name: str = "main") -> bytes:
+        """Return the committed database as the content of a file, for ``sqlite3.Connection.deserialize``.
+
+        Raises OperationalError inside a transaction, whose changes the result would lack.
+        """
+        self._require_open()
+        if name != "main" or self.in_transaction:
+            raise exceptions.OperationalError(f"cannot serialize {name!r}: only 'main' can be, outside a transaction")
+        with self._temporary_copy() as path:
+            with closing(sqlite3.connect(path)) as copy:
+                copy.execute("PRAGMA journal_mode = DELETE")  # SQLite cannot deserialize a WAL database
+            with open(path, "rb") as file:
+                return file.read()
 
     def restore(
         self, source: sqlite3.Connection | str | PathLike[str], told: Callable[[int], Any] = lambda _: None
@@ -432,19 +466,26 @@ class Connection(ConnectionProperties):
             yield path
 
     def set_trace_callback(self, callback: Callable[[str], Any] | None) -> None:
-        """Call ``callback`` with the text of each statement, without its parameters; None disables
-        it.
+        """Call ``callback`` with the text of each statement and its parameter values; None disables it.
+
+        As in ``sqlite3``, an exception in the callback does not affect the statement.
         """
-        functions = self.session.functions
-        self.session.trace = lambda sql: None if callback is None or functions.is_repeating else callback(sql)
+        functions, category = self.session.functions, sqlite3.SQLITE_LIMIT_LENGTH
+
+        def trace(sql: str, parameters: Any = ()) -> None:
+            if callback is not None and not functions.is_repeating:
+                trace_statement(callback, functions.limits.get(category, SQLITE_LIMITS[category]), sql, parameters)
+
+        self.session.trace = trace
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Call ``progress_handler`` every 50 ms while a statement or a fetch waits for a server.
 
         If the handler returns a true value or raises, the statement is interrupted as by
         ``interrupt``. Unlike in ``sqlite3``, the handler runs on another thread and must not use
-        the connection, and ``n`` does not count instructions. None, or ``n`` below 1, removes the
-        handler. Raises NotSupportedError under SQLAlchemy's asyncio engine.
+        the connection, and ``n`` does not count instructions, except that 1 adds a call before each
+        statement. None, or ``n`` below 1, removes the handler. Raises NotSupportedError under
+        SQLAlchemy's asyncio engine.
         """
         self._require_open()
         handler = progress_handler if index(n) > 0 else None
@@ -452,7 +493,7 @@ class Connection(ConnectionProperties):
             raise exceptions.NotSupportedError(
                 "set_progress_handler() is not supported with asyncio: use asyncio.timeout() to stop a statement"
             )
-        self._progress_handler = handler
+        self._progress_handler = None if handler is None else (handler, n)
 
     def enable_load_extension(self, enable: bool, /) -> None:
         """Do nothing, because ``load_extension`` loads no code."""
@@ -471,7 +512,6 @@ class Connection(ConnectionProperties):
 
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
     setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}. Use PRAGMA foreign_keys to enforce foreign keys")
-    serialize = _unsupported("serialize", _USE_BACKUP_HINT)
     deserialize = _unsupported("deserialize", "use restore() with a sqlite3 connection or a file")
 
     def interrupt(self) -> None:
@@ -557,7 +597,9 @@ def call_factory(
     factory: Callable[..., Connection] = given.pop("factory", Connection)
     passed = {key: value for key, value in keywords.items() if key in {*POSITIONAL_ARGUMENTS, "autocommit"}}
     if factory is Connection or _takes_session(factory, (name, *arguments), passed):
-        return open_connection(opener(given), factory)
+        session = opener(given)
+        session.begin_sql = implicit_begin_sql(given.get("isolation_level"))
+        return open_connection(session, factory)
     own = {key: value for key, value in keywords.items() if key not in passed}
     target = Target(name)
     target.open_session = lambda settings: opener({**own, **settings})
@@ -582,7 +624,11 @@ def _takes_session(factory: Callable[..., Connection], arguments: Sequence[Any],
 class CursorState:
     """The state of a cursor's last statement, shared by ``Cursor`` and ``AsyncCursor``."""
 
+    _rows: ResultSet | None = cast(Any, _Uninitialized("Cursor"))
+    _is_converting = False  # a converter is running, and must not use this cursor
+
     def __init__(self, session: DriverSession, row_factory: RowFactory | None) -> None:
+        self._require_idle()
         self.arraysize: int = 1
         """The number of rows that ``fetchmany`` returns by default."""
         self.rowcount: int = -1
@@ -592,7 +638,7 @@ class CursorState:
         self.row_factory: RowFactory | None = row_factory
         """The function that builds each row; initially that of the connection."""
         self._session = session
-        self._rows: ResultSet | None = NO_ROWS
+        self._rows = NO_ROWS
         self._description: Description | None = None
         self._convert_row: Callable[[tuple[Any, ...]], tuple[Any, ...]] | None = None
 
@@ -604,9 +650,15 @@ class CursorState:
         """
         return self._description
 
+    def _require_idle(self) -> None:
+        if self._is_converting:
+            raise exceptions.ProgrammingError("Recursive use of cursors not allowed.")  # sqlite3's text
+
     def _require_rows(self) -> ResultSet:
         if self._rows is None:
             raise exceptions.ProgrammingError("Cannot operate on a closed cursor.")
+        if self._convert_row is not None:
+            self._require_idle()
         if self._session.closed:
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
         return self._rows
@@ -632,13 +684,18 @@ class CursorState:
 
     def _convert_rows(self, rows: list[tuple[Any, ...]]) -> list[Any]:
         if self._convert_row is not None:
-            rows = list(map(self._convert_row, rows))
+            try:
+                self._is_converting = True
+                rows = list(map(self._convert_row, rows))
+            finally:
+                self._is_converting = False
         factory = self.row_factory
         if factory is sqlite3.Row:  # sqlite3.Row accepts only sqlite3's own cursors
             factory = Row
         return rows if factory is None else [factory(self, row) for row in rows]
 
     def _close_rows(self) -> None:
+        self._require_idle()
         if self._rows is not None:
             self._rows.close()
             self._rows = None
@@ -671,7 +728,11 @@ class Cursor(CursorState):
             self._reset()
         session = self._session
         execute = session.execute_with_functions if session.functions.is_needed else session.execute
-        self._set_result(self.connection.run_statement(execute(sql, parameters, consistency)))
+        try:
+            self._set_result(self.connection.run_statement(execute(sql, parameters, consistency)))
+        except exceptions.Error as error:
+            raise_if_several_statements(sql, error)
+            raise
         return self
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from typing import Final
+from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2
 
@@ -65,6 +65,27 @@ class IntegerTooLarge(DataError, OverflowError):
     """An integer does not fit into 64 bits. As in ``sqlite3``, this is also an OverflowError."""
 
 
+class UnencodableText(DataError, UnicodeEncodeError):
+    """A text contains a lone surrogate. As in ``sqlite3``, this is also a UnicodeEncodeError."""
+
+    def __init__(self, *arguments: Any) -> None:
+        """Take the arguments of UnicodeEncodeError."""
+        UnicodeEncodeError.__init__(self, *arguments)
+        self.sqlite_errorcode = self.sqlite_errorname = None
+        self.sqlite_offset = -1
+
+    def __str__(self) -> str:
+        return UnicodeEncodeError.__str__(self)
+
+
+class InvalidSettingValue(InterfaceError, ValueError):
+    """A setting has an invalid value. As in ``sqlite3``, this is also a ValueError."""
+
+
+class InvalidSettingType(InterfaceError, TypeError):
+    """A setting has a value of the wrong type. As in ``sqlite3``, this is also a TypeError."""
+
+
 class OperationalError(DatabaseError, sqlite3.OperationalError):
     """The operation failed at run time.
 
@@ -83,6 +104,10 @@ class InternalError(DatabaseError, sqlite3.InternalError):
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
     """The program made a mistake, such as a wrong number of parameters or a closed cursor."""
+
+
+class NullInScript(ProgrammingError, ValueError):
+    """A script contains a null character. As in ``sqlite3``, this is also a ValueError."""
 
 
 class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):
@@ -109,6 +134,14 @@ _CLASS_BY_RESULT_CODE: Final[dict[int, type[DatabaseError]]] = {
     **dict.fromkeys((19, 20), IntegrityError),
     **dict.fromkeys((21, 25), ProgrammingError),
 }
+
+
+def require_encodable(text: str) -> None:
+    """Raise UnencodableText if ``text`` cannot be encoded as UTF-8."""
+    try:
+        str.encode(text)
+    except UnicodeEncodeError as error:
+        raise UnencodableText(*error.args) from None
 
 
 def parse_request_too_large_error(text: str) -> DataError | None:

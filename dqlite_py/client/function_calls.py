@@ -139,7 +139,7 @@ def _to_bytes(value: Any) -> bytes:
     except TypeError:
         raise TypeError(f"a user-defined function cannot return a value of type {type(value).__name__}") from None
     if not view.c_contiguous:
-        raise BufferError("a user-defined function cannot return a non-contiguous buffer")
+        raise BufferError("the buffer that a user-defined function has returned is not contiguous")
     return view.tobytes()
 
 

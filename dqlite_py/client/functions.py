@@ -212,6 +212,11 @@ class ConnectionFunctions:
         names = {callee for callee, _ in self.registered}
         return await self._may_reach(script, dict.fromkeys(names - self._ignored(), True))
 
+    async def replaced_names(self) -> set[str]:
+        """Return the registered names that servers also define, and those that cannot be registered."""
+        built_ins = await self._load_built_ins()
+        return {callee.name for callee in (*IRREPLACEABLE, *(key[0] for key in self.registered if key[0] in built_ins))}
+
     def _ignored(self) -> set[Callee]:
         return set(self._built_ins or ()) if self.allows_built_ins else set()
 

@@ -7,7 +7,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from dqlite_py.client.exceptions import Error
+from dqlite_py.client.exceptions import Error, interrupted_error
+from dqlite_py.client.function_calls import report_callback_error
 
 log = logging.getLogger(__name__)
 
@@ -16,13 +17,17 @@ PROGRESS_INTERVAL_S: Final = 0.05
 
 
 async def with_progress_handler(
-    work: Coroutine[Any, Any, T], handler: Callable[[], Any], interrupt: Callable[[], None]
+    work: Coroutine[Any, Any, T], handler: Callable[[], Any], instructions: int, interrupt: Callable[[], None]
 ) -> T:
     """Run a blocking coroutine while another thread calls ``handler`` periodically.
 
     That thread calls ``interrupt`` whenever the handler returns a true value or raises. It has
     ended when this function returns, so it cannot interrupt a later statement.
+
+    Every statement runs an instruction. So if the handler is due after one, it is also called first.
     """
+    if instructions == 1 and _wants_to_stop(handler):
+        raise interrupted_error()
     finished = threading.Event()
 
     def watch() -> None:
@@ -47,6 +52,7 @@ async def with_progress_handler(
 def _wants_to_stop(handler: Callable[[], Any]) -> bool:
     try:
         return bool(handler())
-    except Exception:
+    except Exception as error:
         log.exception("the progress handler raised an exception; interrupting the statement")
+        report_callback_error(error, handler)
         return True

@@ -156,7 +156,10 @@ class Row(tuple[Any, ...]):
     def __new__(cls, cursor: Any, values: tuple[Any, ...]) -> Self:
         """Create a row with the column names of ``cursor.description``."""
         row = super().__new__(cls, values)
-        row._description = cursor.description
+        try:
+            row._description = cursor.description
+        except AttributeError:
+            raise TypeError(f"a row needs a cursor, not {type(cursor).__name__}") from None
         return row
 
     def keys(self) -> list[str]:
@@ -171,7 +174,10 @@ class Row(tuple[Any, ...]):
 
     def __getitem__(self, key: SupportsIndex | str | slice) -> Any:
         if not isinstance(key, str):
-            return super().__getitem__(key)
+            try:
+                return super().__getitem__(key)
+            except TypeError:
+                raise IndexError("Index must be int or string") from None  # sqlite3's text
         if self._index_by_name is None:  # names ignore case; the first duplicate wins
             self._index_by_name = {
                 column[0].lower(): place for place, column in reversed(list(enumerate(self._description)))

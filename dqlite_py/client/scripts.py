@@ -13,7 +13,7 @@ from typing import Any
 
 from dqlite_py import inserts, sqltext
 from dqlite_py.client import statements
-from dqlite_py.client.exceptions import INTERRUPTED_MESSAGE, Error, TransactionLost
+from dqlite_py.client.exceptions import INTERRUPTED_MESSAGE, Error, NullInScript, TransactionLost
 from dqlite_py.client.rows import DML_VERBS
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.client.temporary_tables import creates_temporary_object
@@ -38,6 +38,8 @@ async def execute_script(session: DriverSession, script: str) -> None:
     are committed separately.
     """
     session.require_usable()
+    if "\0" in script:
+        raise NullInScript("the script contains a null character")
     await session.commit()
     before, session.autocommit = session.autocommit, True
     try:

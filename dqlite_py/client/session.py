@@ -73,7 +73,8 @@ class DriverSession:
         self.servers = servers
         self.app_functions: Any = None  # registry of Python functions; embedded sessions only
         self.functions = ConnectionFunctions(partial(_query_committed, settings, servers))
-        self.trace: Callable[[str], Any] = _no_trace  # is called with each statement
+        self.trace: Callable[..., None] = _no_trace  # is called with each statement, and its parameters if any
+        self.begin_sql = "BEGIN "  # how the trace shows an implicit BEGIN
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
         self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
         self.session_state.is_read_only = settings.mode == "ro"
@@ -187,12 +188,12 @@ class DriverSession:
                 return rows
         reads = statements.is_read_only(sql)
         if reads and not needs_leader and self._reads_outside_transaction():
-            self.trace(sql)
+            self.trace(sql, statement)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             query = self._query_with_callbacks if self.functions.is_active else self._query
             return await query(statement, level)
         if reads and not needs_leader and self._deferred is not None:
-            self.trace(sql)
+            self.trace(sql, statement)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self.await_aborting_on_interrupt(self._read_snapshot(self._deferred, statement, level))
         if verb in SAVEPOINT_VERBS:
@@ -636,8 +637,9 @@ class DriverSession:
         """
         begins = not self.in_transaction and self._should_begin(verb, chunks[0].sql)
         if begins:
-            self.trace("BEGIN")
-        self.trace(chunks[0].sql)
+            self.trace(self.begin_sql)
+        for chunk in chunks:
+            self.trace(chunk.sql, chunk)
         try:
             if self.in_transaction or begins:
                 result = await self._in_transaction(chunks)
@@ -835,7 +837,7 @@ class DriverSession:
         """
         names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
         request = cached.encode_request(values, names, level, self.session_state.counters)
-        self.trace(sql)
+        self.trace(sql, values)
         data = await self.servers.try_fast_path_read(READ_RPC, request)
         if data is not None:
             reply = sql_pb2.QueryResponse.FromString(data)
@@ -982,7 +984,7 @@ async def _query_committed(
     return await (await session.execute(sql, (), consistency)).fetch()
 
 
-def _no_trace(_statement: str) -> None:
+def _no_trace(_sql: str, _parameters: object = ()) -> None:
     """The default trace callback, which does nothing."""
 
 
@@ -990,7 +992,8 @@ def _statement(sql: str) -> sql_pb2.Statement:
     try:
         return sql_pb2.Statement(sql=sql)
     except UnicodeError:
-        raise exceptions.DataError("cannot encode the statement as UTF-8: it contains a lone surrogate") from None
+        exceptions.require_encodable(sql)
+        raise
 
 
 def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:

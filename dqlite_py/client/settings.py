@@ -9,7 +9,7 @@ from operator import index
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote
 
-from dqlite_py.client.exceptions import InterfaceError
+from dqlite_py.client.exceptions import InterfaceError, InvalidSettingType, InvalidSettingValue
 from dqlite_py.pb import sql_pb2
 
 DEFAULT_PORT = 2379
@@ -96,7 +96,7 @@ class Settings:
     def __post_init__(self) -> None:
         Consistency.parse(self.consistency)
         if self.isolation_level not in (*ISOLATION_LEVELS, None):
-            raise InterfaceError(
+            raise InvalidSettingValue(
                 f"invalid isolation_level {self.isolation_level!r}: use {', '.join(ISOLATION_LEVELS)} or None"
             )
         if self.mode not in {"", "ro", "rw", "rwc"}:
@@ -173,9 +173,9 @@ def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
         changes["detect_types"] = index(changes["detect_types"])
     level = changes.get("isolation_level")
     if not isinstance(level, str | None):
-        raise InterfaceError("isolation_level must be a str or None")
+        raise InvalidSettingType("isolation_level must be a str or None")
     if level is not None:
-        changes["isolation_level"] = ISOLATION_LEVEL_ALIASES.get(level.upper(), level.upper())
+        changes["isolation_level"] = ISOLATION_LEVEL_ALIASES.get(str.upper(level), str.upper(level))
     if "autocommit" in changes:  # -1 leaves the decision to isolation_level, like False
         changes["autocommit"] = changes["autocommit"] is True
     return changes

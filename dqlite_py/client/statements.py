@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from dqlite_py.client.exceptions import ProgrammingError, generic_sqlite_error
+from dqlite_py.client.exceptions import Error, ProgrammingError, generic_sqlite_error
 from dqlite_py.sqltext import QUOTED_OR_COMMENT, READ_VERBS, cache_by_sql, split_statements, statement_verb, token_texts
 from dqlite_py.transaction_control import TransactionControl, parse_transaction_control
 
@@ -18,6 +18,7 @@ from dqlite_py.transaction_control import TransactionControl, parse_transaction_
 PRAGMAS_THAT_WRITE_WITH_VALUE = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
 PRAGMAS_THAT_ALWAYS_WRITE = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
 
+_MAY_BE_SEVERAL = re.compile(r"^more than one statement|syntax error$|^unrecognized token")
 _NAME_CHARACTER = r"[\w$\x80-\U0010ffff]"
 _UNTIL_PARAMETER = re.compile(
     rf"""(?>[^'"`\[/:@$-]++|{QUOTED_OR_COMMENT}"""
@@ -54,10 +55,16 @@ def parameter_names(sql: str) -> tuple[str, ...]:
 
 def require_single_statement(sql: str) -> str:
     """Return the only statement in ``sql``. Raises ProgrammingError if there are several."""
-    first, *others = split_statements(sql)
+    first, *others = [*split_statements(sql)] or [sql]
     if others:
         raise ProgrammingError("You can only execute one statement at a time.")  # sqlite3's text
     return first
+
+
+def raise_if_several_statements(sql: str, error: Error) -> None:
+    """Raise sqlite3's ProgrammingError if a server has refused ``sql`` because it has several statements."""
+    if _MAY_BE_SEVERAL.search(str(error)):
+        require_single_statement(sql)
 
 
 @cache_by_sql

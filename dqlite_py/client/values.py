@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dqlite_py.client.exceptions import DataError, IntegerTooLarge, ProgrammingError
+from dqlite_py.client.exceptions import IntegerTooLarge, ProgrammingError, require_encodable
 from dqlite_py.pb import sql_pb2
 
 INTEGER_MIN, INTEGER_MAX = -(2**63), 2**63 - 1
@@ -83,6 +83,14 @@ class UnadaptedValue(NamedTuple):
 def has_adapter(kind: type) -> bool:
     """Return whether ``sqlite3.register_adapter`` has been called for exactly this type."""
     return (kind, sqlite3.PrepareProtocol) in ADAPTERS
+
+
+def adapt(*arguments: Any) -> Any:
+    """Adapt an object to a protocol like ``sqlite3.adapt``, but raise this driver's ProgrammingError."""
+    try:
+        return sqlite3.adapt(*arguments)
+    except sqlite3.ProgrammingError as error:
+        raise ProgrammingError(str(error)) from error
 
 
 def apply_adapter(value: Any) -> Any:
@@ -172,7 +180,8 @@ def encode_value_into(message: sql_pb2.Value, value: object) -> None:
             try:
                 message.text = value
             except (ValueError, UnicodeError):
-                raise DataError("cannot encode a parameter as UTF-8: it contains a lone surrogate") from None
+                require_encodable(value)
+                raise
         case float():
             message.real = value
         case bytes():

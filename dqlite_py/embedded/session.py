@@ -25,6 +25,7 @@ from dqlite_py.embedded.transport import AsyncInProcessTransport, InProcessTrans
 from dqlite_py.errors import DqliteError
 from dqlite_py.sql.values import decode_connection_state, encode_error
 from dqlite_py.sqlite.user.app_functions import AppFunctions
+from dqlite_py.sqlite.user.django_functions import FUNCTION_NAMES
 from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
     DirectQueryResult,
@@ -33,11 +34,15 @@ from dqlite_py.sqlite.user.statements import (
     run_direct_query,
 )
 
-MAX_APP_FUNCTION_ATTEMPTS: Final = 5  # for a query with Python functions, which no server can run
+MAX_APP_FUNCTION_ATTEMPTS: Final = 5  # for a query with Python functions, before it uses callbacks
 DIRECT_READ_LEVELS: Final = ("local", "linearizable")
 # Types that SQLite binds directly. The driver converts or refuses all others.
 NATIVE_VALUE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
 NATIVE_CONTAINER_TYPES: Final = frozenset((tuple, list, dict))
+
+
+class _NeedsCallbacks(Exception):
+    """A query names a Python function that replaces one of SQLite's built-ins."""
 
 
 class InProcessSession(DriverSession):
@@ -76,13 +81,27 @@ class InProcessSession(DriverSession):
             values, types = _convert_parameters(UnadaptedValue, sql, bound), _value_types(bound)
         if NATIVE_VALUE_TYPES.issuperset(types) and (level == "local" or self._try_read_barrier()):
             before = self.servers.interruptions
-            result = await self._read_directly(sql, bound)
+            try:
+                result = await self._read_directly(sql, bound)
+            except _NeedsCallbacks:
+                return await self._query_with_replaced_built_ins(sql, values, consistency)
             if result is not None:
-                self.trace(sql)
+                self.trace(sql, values)
                 return ResultSet.from_local_rows(result.columns, result.rows)
             if self.servers.interruptions != before:
                 raise interrupted_error()
         return await super().execute(sql, values, consistency)
+
+    async def _query_with_replaced_built_ins(
+        self, sql: str, values: ParameterValues, consistency: str | None
+    ) -> ResultSet:
+        """Run a query on a connection of its own, because a pooled one would lose the built-ins for good."""
+        functions = self.functions
+        try:
+            functions.is_active, functions.allows_built_ins = True, False
+            return await super().execute(sql, values, consistency)
+        finally:
+            functions.is_active, functions.allows_built_ins = False, True
 
     async def _read_directly(self, sql: str, values: ParameterValues) -> DirectQueryResult | None:
         """Run a query in the calling thread, with the SQL functions that the application has
@@ -97,8 +116,12 @@ class InProcessSession(DriverSession):
         if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
             return self._read(self._name, partial(run_direct_query, sql=sql, parameters=values, state=connection_state))
 
+        built_ins = await self.functions.replaced_names() - FUNCTION_NAMES
+        if not (built_ins & names).isdisjoint(map(str.lower, sqltext.token_texts(sql))):
+            raise _NeedsCallbacks
+
         def with_functions(connection: object) -> DirectQueryResult | StatementError | None:
-            with self.app_functions.installed_on(connection):
+            with self.app_functions.installed_on(connection, built_ins):
                 result = run_direct_query(connection, sql, values, connection_state)
                 if result is not None or self.app_functions.error is not None:
                     return result

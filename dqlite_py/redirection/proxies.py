@@ -82,7 +82,7 @@ def _driver_isolation_level(level: object) -> str | None:
         return None
     if not isinstance(level, str):
         raise TypeError("isolation_level must be str or None")  # sqlite3's texts
-    if level.upper() not in _ISOLATION_LEVELS:
+    if str.upper(level) not in _ISOLATION_LEVELS:
         raise ValueError("isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE'")
     return "DEFERRED"
 
@@ -115,7 +115,7 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
         else:
             files.create_placeholder(redirected.path)
         self._dqlite = DriverConnection(redirected.url, **settings)
-        self._dqlite_isolation_level = level and level.upper()
+        self._dqlite_remember_level(level)
         self._dqlite_scratch = _sqlite3.connect(":memory:", check_same_thread=False)  # see Cursor
 
     @property
@@ -131,7 +131,13 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             _LocalConnection.isolation_level.__set__(self, level)
         else:
             self._dqlite.isolation_level = _driver_isolation_level(level)
-            self._dqlite_isolation_level = level and level.upper()
+            self._dqlite_remember_level(level)
+
+    def _dqlite_remember_level(self, level: str | None) -> None:
+        from dqlite_py.client.tracing import implicit_begin_sql
+
+        self._dqlite_isolation_level = None if level is None else str.upper(level)
+        self._dqlite.session.begin_sql = implicit_begin_sql(level)
 
     def cursor(self, factory: Any = _LocalCursor) -> Any:
         """Return a cursor that ``factory`` creates."""

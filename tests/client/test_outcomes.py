@@ -508,9 +508,16 @@ def test_a_large_blob_write_is_one_transaction(own: DriverAndFake) -> None:
 
 def test_a_callback_cannot_reenter_its_connection(service: FakeSql) -> None:
     connection = client.connect(service.url(f"callback{len(service.calls)}"))
-    connection.set_trace_callback(lambda _: connection.commit())
-    with pytest.raises(client.ProgrammingError, match="separate connection"):
-        connection.execute("SELECT 1")
+    refusals = []
+
+    def commit(_sql: str) -> None:
+        with pytest.raises(client.ProgrammingError) as refusal:
+            connection.commit()
+        refusals.append(refusal)
+
+    connection.set_trace_callback(commit)
+    connection.execute("SELECT 1")
+    assert refusals[0].match("separate connection")
     connection.set_trace_callback(None)
     assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.close()

@@ -151,3 +151,15 @@ def test_other_connections_do_not_see_a_registered_function(node: dqlite_py.Node
         assert own.execute("SELECT mine()").fetchone() == (1,)
         with pytest.raises(dqlite_py.OperationalError, match="no such function"):
             other.execute("SELECT mine()")
+
+
+def test_a_replaced_built_in_stays_available_to_other_connections(node: dqlite_py.Node) -> None:
+    built_ins = "SELECT lower('A'), 'a' = 'A' COLLATE NOCASE"
+    with closing(node.connect("app", create=True)) as own, closing(node.connect("app")) as other:
+        own.create_function("lower", 1, lambda _: "mine")
+        own.create_function("unrelated", 0, int)
+        own.create_collation("nocase", lambda *_: 1)
+        for _ in range(4):  # the pooled connections alternate
+            assert own.execute(built_ins).fetchall() == [("mine", 0)]
+            assert own.execute("SELECT unrelated()").fetchall() == [(0,)]
+            assert other.execute(built_ins).fetchall() == [("a", 1)]

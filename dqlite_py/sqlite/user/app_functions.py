@@ -7,7 +7,7 @@ time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -123,11 +123,14 @@ class AppFunctions:
         return called
 
     @contextmanager
-    def installed_on(self, connection: object) -> Iterator[None]:
-        """Install all definitions on a read connection for the duration of the ``with`` block."""
+    def installed_on(self, connection: object, except_for: Container[str] = ()) -> Iterator[None]:
+        """Install the definitions on a read connection for the duration of the ``with`` block.
+
+        ``except_for`` must name the built-ins of SQLite among them, because SQLite cannot restore one.
+        """
         assert isinstance(connection, apsw.Connection)
         self.error = None
-        installers = list(self._installers.values())
+        installers = [install for (_, name, _), install in self._installers.items() if name not in except_for]
         try:
             for install in installers:
                 install(connection, True)

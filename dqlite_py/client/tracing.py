@@ -1,0 +1,79 @@
+"""sqlite3's trace callback, which receives each statement with the values of its parameters."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from dqlite_py import sqltext
+from dqlite_py.client import exceptions, statements
+from dqlite_py.client.function_calls import report_callback_error
+from dqlite_py.client.values import encode_parameters_into
+from dqlite_py.pb import sql_pb2
+
+_PLACEHOLDER: Final = re.compile(
+    rf"{sqltext.QUOTED_OR_COMMENT}|\w[\w$]*|(\?[0-9]{{0,9}}|[:@$][\w$\x80-\U0010ffff]+)", re.DOTALL
+)
+
+
+def implicit_begin_sql(isolation_level: object) -> str:
+    """Return the statement with which sqlite3 begins a transaction under this ``isolation_level``."""
+    mode = str.upper(isolation_level) if isinstance(isolation_level, str) else ""
+    return f"BEGIN {mode if mode in {'DEFERRED', 'IMMEDIATE', 'EXCLUSIVE'} else ''}"
+
+
+def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, parameters: Any = ()) -> None:
+    """Call ``callback`` once for each run of a statement. As in sqlite3, its exceptions are ignored.
+
+    ``parameters`` is a ``sql_pb2.Statement``, or the values of one run. A text that would exceed
+    ``max_bytes`` keeps its placeholders.
+    """
+    runs: Sequence[sql_pb2.Parameters] = ()
+    if isinstance(parameters, sql_pb2.Statement):
+        runs = parameters.parameters
+    elif parameters:
+        runs = [sql_pb2.Parameters()]
+        encode_parameters_into(runs[0], parameters, statements.parameter_names(sql))
+    for text in (_expand(sql, run) for run in runs) if runs else [sql]:
+        is_too_long = len(text.encode(errors="replace")) > max_bytes
+        if is_too_long:  # sqlite3's text
+            report_callback_error(
+                exceptions.DataError("Expanded SQL string exceeds the maximum string length"), callback
+            )
+        try:
+            callback(sql if is_too_long else text)
+        except Exception as error:
+            report_callback_error(error, callback)
+
+
+def _expand(sql: str, run: sql_pb2.Parameters) -> str:
+    """Replace the placeholders by literals. One without a value stays, and SQLite then refuses the statement."""
+    numbers: dict[str, int] = {}  # of the named placeholders
+    highest = 0
+
+    def replace(match: re.Match[str]) -> str:
+        nonlocal highest
+        if (name := match[1]) is None:
+            return match[0]
+        number = int(name[1:] or highest + 1) if name[0] == "?" else numbers.setdefault(name, highest + 1)
+        highest = max(highest, number)
+        if name[1:] in run.named:
+            return _literal(run.named[name[1:]])
+        return _literal(run.positional[number - 1]) if 0 < number <= len(run.positional) else name
+
+    return _PLACEHOLDER.sub(replace, sql)
+
+
+def _literal(value: sql_pb2.Value) -> str:
+    match value.WhichOneof("kind"):
+        case "integer":
+            return str(value.integer)
+        case "real" if not math.isnan(value.real):
+            return repr(value.real).replace("inf", "Inf")
+        case "text":
+            return "'{}'".format(value.text.replace("'", "''"))
+        case "blob":
+            return f"x'{value.blob.hex()}'"
+    return "NULL"
