@@ -20,6 +20,7 @@ from importlib import import_module
 from itertools import count
 from types import ModuleType
 from typing import Any
+from urllib.parse import unquote_to_bytes, urlsplit
 
 import dqlite_py
 from dqlite_py.client import admin
@@ -68,7 +69,10 @@ def replacement_module(mode: str, databases: Databases) -> ModuleType:
         return module
 
     def find_database(database: Any) -> files.RedirectedDatabase:
-        return files.RedirectedDatabase("placeholder", databases.url(database), is_read_only=False)
+        name = os.fsdecode(database)
+        path = os.fsdecode(unquote_to_bytes(os.fsencode(urlsplit(name).path))) if name.startswith("file:") else name
+        placeholder = "placeholder" if path in {"", ":memory:"} else path
+        return files.RedirectedDatabase(placeholder, databases.url(database), is_read_only=name.endswith("?mode=ro"))
 
     files.find_database = find_database
     vars(module)["__getattr__"] = lambda name: getattr(sqlite3, name)  # deprecated names
