@@ -10,7 +10,7 @@ import binascii
 import json
 import re
 import time
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 MAX_CONDITION_DEPTH: Final = 32
 MAX_CONDITION_TERMS: Final = 1000
-MAX_ANALYSIS_CPU_S: Final = 0.02
+MAX_ANALYSIS_CPU_S: Final = 0.05
 CONTROL_VERBS: Final = frozenset(("BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"))
 _INTEGER: Final = re.compile(r"[-+]?[0-9]{1,19}")
 _TYPE_NAMES: Final = {dict: "an object", list: "an array", str: "a string", int: "an integer", bool: "a boolean"}
@@ -39,10 +39,12 @@ class Sql:
         if len(text) <= sqltext.MAX_CACHED_SQL_CHARS:
             self.verb, self.is_too_complex = sqltext.statement_verb(text), False
             return
-        started_s = time.thread_time()
-        self.verb = sqltext.statement_verb(text)
-        # The driver would repeat that search on the event loop, and tokenize these statements there.
-        is_slow = time.thread_time() - started_s > MAX_ANALYSIS_CPU_S
+        # The driver would repeat a slow search on the event loop, and tokenize pragmas there.
+        for _ in range(2):  # a garbage collection may have slowed the first attempt
+            started_s = time.thread_time()
+            self.verb = sqltext.statement_verb(text)
+            if not (is_slow := time.thread_time() - started_s > MAX_ANALYSIS_CPU_S):
+                break
         self.is_too_complex = is_slow or self.verb in CONTROL_VERBS or self.verb == "PRAGMA"
         self.long_text_parameters = parameter_names(text)
 
@@ -118,12 +120,12 @@ def _optional(message: Any, name: str, kind: type[T]) -> T | None:
     value: Any = message.get(name)
     if value is not None and type(value) is not kind:
         raise _malformed(f"the field {name} must be {_TYPE_NAMES[kind]}")
-    if kind is str and value and not value.isascii():
+    if isinstance(value, str) and not value.isascii():
         try:
             value.encode()
         except UnicodeError:
             raise _malformed(f"the field {name} contains a lone surrogate") from None
-    return value  # type: ignore[no-any-return]
+    return cast("T | None", value)
 
 
 def _required(message: Any, name: str, kind: type[T]) -> T:
