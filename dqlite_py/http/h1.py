@@ -162,8 +162,9 @@ class Http1Protocol(asyncio.Protocol):
         their request.
         """
         self._transport.on_eof()
-        loop = asyncio.get_running_loop()
-        self._half_close_timer = loop.call_later(self._limits.half_closed_timeout_s, self.close)
+        self.client.has_half_closed = True
+        grace_s = 0.0 if self.client.cancels_on_half_close else self._limits.half_closed_timeout_s
+        self._half_close_timer = asyncio.get_running_loop().call_later(grace_s, self.close)
         return not self._secure  # TLS has no half-closed connections
 
     def pause_writing(self) -> None:

@@ -37,14 +37,26 @@ class ClientState:
 
     ``tenant`` names the SQL user or database if the connection carries SQL. Such a connection has a
     lower priority than others when the server is busy.
+
+    ``has_half_closed`` is set when an HTTP/1.1 client has stopped sending. It may still read its
+    response, or be gone. A handler that must not outlast its client sets ``cancels_on_half_close``.
     """
 
-    __slots__ = ("__weakref__", "_resume_callbacks", "auth_check_client", "on_tenant", "reads_paused", "tenant")
+    __slots__ = (
+        "__weakref__",
+        "_resume_callbacks",
+        "auth_check_client",
+        "cancels_on_half_close",
+        "has_half_closed",
+        "on_tenant",
+        "reads_paused",
+        "tenant",
+    )
 
     def __init__(self) -> None:
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
-        self.reads_paused = False
+        self.reads_paused = self.has_half_closed = self.cancels_on_half_close = False
         self.auth_check_client = PlaceholderClientForAuthReads()
         self._resume_callbacks: list[Callable[[], None]] = []
 

@@ -123,6 +123,21 @@ def test_abandoned_transactions_and_requests_do_not_block_writers(tmp_path):
     run_hrana_scenario(tmp_path, scene)
 
 
+def test_a_waiting_request_keeps_no_lock_after_its_client_has_moved_on(tmp_path):
+    async def scene(cluster):
+        holder, waiting, writer = (SimStream(cluster.leader) for _ in range(3))
+        await holder.run_each(CREATE, "BEGIN IMMEDIATE")
+        await waiting.run("BEGIN")
+        ghost = asyncio.ensure_future(waiting.run(INSERT))  # a proxy hides that its client has timed out
+        await asyncio.sleep(1)
+        await waiting.request(CLOSE)
+        await holder.run("COMMIT")
+        await ghost
+        assert await writer.run_each("PRAGMA busy_timeout = 1000", INSERT, COUNT) == [[(1000,)], [], [(1,)]]
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
 def test_streams_and_their_memory_are_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "MAX_STREAMS", 6)
     monkeypatch.setattr(streams, "MAX_STREAM_MEMORY_BYTES", 100_000)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import socket
 import urllib.request
-from http.client import IncompleteRead
+from contextlib import closing, suppress
+from http.client import HTTPConnection, IncompleteRead
 
 import pytest
 
@@ -192,6 +194,21 @@ def test_a_baton_is_used_once_and_only_for_its_database(cluster, stream):
     stream.baton = used
     assert stream.error_code(INSERT, ["c"]) == "BATON_REUSED"
     assert stream.rows(NAMES) == [("b",)]
+
+
+def test_a_client_that_gives_up_leaves_no_transaction(cluster, database, stream):
+    stream.rows("BEGIN IMMEDIATE")
+    for endpoint in cluster.endpoints:
+        waiting = HranaStream(cluster.endpoints[:1], database)
+        waiting.rows("SELECT 1")
+        with closing(HTTPConnection(endpoint, timeout=60)) as connection:
+            body = json.dumps({"baton": waiting.baton, "requests": [execute("BEGIN IMMEDIATE")]})
+            connection.request("POST", f"/hrana/{database}/v2/pipeline", body)
+            connection.sock.shutdown(socket.SHUT_WR)
+            with suppress(ConnectionError):  # the server has cancelled the request, or else refused it
+                assert connection.getresponse().status == 400
+    stream.rows("COMMIT")
+    stream.rows(INSERT, ["a"])
 
 
 def test_a_malformed_or_oversized_request_runs_nothing(follower, database, stream):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +33,7 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyReadError, BodyTooLarge, WebRequest, WebResponse
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.loop.tenants import FairQuota
 from dqlite_py.replica.contract import ReplicaPort
@@ -143,10 +144,11 @@ class HranaHandler:
                 body = await self._executor.run(decode_body, call.body, call.is_cursor)
             baton = None if body.baton is None else Baton.decode(body.baton, owner)
             is_remote = baton is not None and baton.member_id != self._streams.member_id
-            if baton is None or not (is_remote and await self._forward(baton.member_id, call, send)):
-                stream = self._streams.acquire(owner, baton)
-                stream.session.transport.call = context
-                await self._run(stream, body, call.is_cursor, send)
+            with _cancelled_on_half_close(body):
+                if baton is None or not (is_remote and await self._forward(baton.member_id, call, send)):
+                    stream = self._streams.acquire(owner, baton)
+                    stream.session.transport.call = context
+                    await self._run(stream, body, call.is_cursor, send)
 
     async def _run(self, stream: Stream, body: Body, is_cursor: bool, send: SendChunk) -> None:
         """Run a request and send its response. The stream is closed if that is interrupted."""
@@ -249,6 +251,26 @@ class HranaHandler:
         """Roll back all transactions, and wait until their calls have ended."""
         self._streams.close_all()
         await self._tasks.close()
+
+
+@contextmanager
+def _cancelled_on_half_close(body: Body) -> Iterator[None]:
+    """Treat a half-closed connection as closed, if the request leaves its stream open.
+
+    A client that gives up looks like one that has only stopped sending. Its request could otherwise
+    take the write lock for a stream whose baton no client receives.
+    """
+    client = CURRENT_CLIENT.get()
+    if not isinstance(client, ClientState) or (body.requests and body.requests[-1].kind == "close"):
+        yield
+        return
+    if client.has_half_closed:
+        raise HranaError("PROTOCOL_ERROR", "the connection is half-closed: end the pipeline with a close request")
+    client.cancels_on_half_close = True
+    try:
+        yield
+    finally:
+        client.cancels_on_half_close = False
 
 
 async def _return_caller(caller: Caller | None) -> Caller | None:

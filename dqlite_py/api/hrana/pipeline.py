@@ -26,7 +26,6 @@ VALUES_PER_TIME_SLICE: Final = 2000
 STEP_WORK: Final = 10  # a request or step takes as long as this many values
 MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
 STATEMENTS_PER_SPLIT: Final = 500
-MAX_ATOMIC_STEPS: Final = 5000
 _NOT_AUTOCOMMIT: Final = Condition("not", -1, (Condition("is_autocommit"),))
 _STATISTICS: Final = '"rows_read":0,"rows_written":0,"query_duration_ms":0'
 
@@ -134,7 +133,7 @@ class _Batch:
 
 def _is_one_transaction(steps: Sequence[Step], session: HranaSession) -> bool:
     """Return whether the steps are BEGIN, statements that stop at an error, COMMIT, and else ROLLBACK."""
-    if not 3 < len(steps) <= MAX_ATOMIC_STEPS or steps[0].condition is not None:
+    if len(steps) <= 3 or steps[0].condition is not None:
         return False
     commit = len(steps) - 2
     controls = [steps[number].statement for number in (0, commit, -1)]

@@ -48,6 +48,7 @@ class Stream:
     session: HranaSession
     nonce: bytes = b""
     expiry: asyncio.TimerHandle | None = None
+    is_superseded: bool = False  # its client has given up on the running request
 
 
 class StreamRegistry:
@@ -80,6 +81,7 @@ class StreamRegistry:
             stream.expiry.cancel()
             stream.expiry = None
         else:
+            stream.is_superseded = True
             if stream.expiry is not None:  # its client has missed a response, and cannot continue it
                 self.close(stream)
             stream = self._reopen(owner, baton, is_reused=True)
@@ -136,9 +138,10 @@ class StreamRegistry:
     def release(self, stream: Stream) -> str | None:
         """End a request, start the stream's idle timeout, and return its baton."""
         session = stream.session
-        if session.closed:
+        if session.closed or stream.is_superseded:
+            baton = self.baton(stream)
             self.close(stream)
-            return None
+            return baton
         if not session.awaits_rollback:
             session.refusal = None
         is_stateless = session.is_autocommit and not session.has_local_state
