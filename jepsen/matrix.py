@@ -53,6 +53,8 @@ CORE_PAIRS = tuple(
         "driver-large": ("pause",),
         "feed-append": ("kill-one",),
         "feed-resume": ("partition-long", "partition-leader", "mixed"),
+        "hrana-append": ("kill-one", "partition-leader"),
+        "hrana-bank": ("kill-one", "pause-leader"),
         "http-append": ("kill-one",),
         "http-bank": ("pause-leader",),
         "http-feed": ("partition-leader",),
