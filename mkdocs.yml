@@ -75,6 +75,12 @@ nav:
       - sql-extensions.md
       - embedding.md
       - sql-over-http.md
+      - libSQL's clients:
+          - javascript.md
+          - go.md
+          - rust.md
+          - python-libsql.md
+          - load-balancing.md
       - change-data-capture.md
       - webhooks.md
       - migration.md

@@ -30,6 +30,11 @@ PAGES_WITH_OWN_TESTS = {
     "migration.md",
     "installation.md",
     "upgrading.md",
+    "javascript.md",
+    "go.md",
+    "rust.md",
+    "python-libsql.md",
+    "load-balancing.md",
 }
 
 

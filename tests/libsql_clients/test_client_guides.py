@@ -1,0 +1,38 @@
+"""The guides for JavaScript, Go, Rust and Python run as written, through HAProxy."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+
+import pytest
+
+from tests.docs.pages import DOCS, PageRunner, code_blocks
+from tests.kit.machines import Machines
+from tests.libsql_clients.deployment import Deployment
+from tests.libsql_clients.projects import ENVIRONMENT, create_project
+
+GUIDES = {"javascript": "javascript.md", "go": "go.md", "rust": "rust.md", "python": "python-libsql.md"}
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("language", GUIDES)
+def test_a_guide_does_what_it_says(machines: Machines, language: str) -> None:
+    Deployment(machines, secure=False).start()
+    folder = machines.all[0].folder
+    create_project(language, folder)
+    (folder / "src").mkdir()
+    exports = [f"export {shlex.join(f'{name}={value}' for name, value in ENVIRONMENT.items())}\n"]
+    runner = PageRunner(machines)
+    for block in code_blocks(DOCS / GUIDES[language]):
+        if "unrun" in block.words:
+            continue
+        if block.language == "sh":
+            # Each block runs in a new shell, whereas a reader types them all into one.
+            runner.run_block(replace(block, text="".join([*exports, block.text])))
+            exports += [line for line in block.text.splitlines(keepends=True) if line.startswith("export ")]
+        else:
+            assert "output" in block.words or block.option_value("file"), f"{block.location} is not run"
+            runner.run_block(block)
