@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -138,3 +139,16 @@ def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> No
     reindex.write_version_stamp(session)
     schema.refresh(session)
     assert not schema.uses_other_version_index(session, uses, ("0.3",))
+
+
+def test_indexes_that_need_a_clients_function_are_left_alone(tmp_path: Path) -> None:
+    with closing(apsw.Connection(str(tmp_path / "db"))) as owner:
+        owner.create_scalar_function("own", str, 1, deterministic=True)
+        owner.execute(
+            """CREATE TABLE stored(a, b AS (own(a)) STORED); CREATE INDEX by_column ON stored(b);
+            CREATE TABLE plain(a); CREATE INDEX by_expression ON plain(own(a));
+            INSERT INTO stored VALUES (1); INSERT INTO plain VALUES (1)"""
+        )
+        with closing(apsw.Connection(str(tmp_path / "db"))) as leader:
+            assert reindex.rebuild_stale_indexes(leader) == []
+        assert owner.execute("PRAGMA integrity_check").fetchall() == [("ok",)]

@@ -58,6 +58,7 @@ _TEXT_FUNCTIONS: Final = frozenset(
     )
 )  # fmt: skip
 _MAX_PROBLEMS: Final = 100  # SQLite reports no more for one table, even if there are more
+_MISSING_CALLEE_ERRORS: Final = ("no such function", "unknown function", "no such collation")
 _OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 
 
@@ -202,7 +203,7 @@ def rebuild_stale_indexes(session: Connection) -> list[DroppedIndex]:
         try:
             problems = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
         except (apsw.SQLError, apsw.TooBigError):
-            continue  # a restored table can need a collation or a function that the server lacks
+            continue  # the table needs a collation or a function that only a client has
         for index in list(indexes):
             if index.name not in problems and len(problems) < _MAX_PROBLEMS:
                 continue
@@ -269,8 +270,10 @@ def _recompute_stored_columns(
     query = f"SELECT count(*) FROM {quote_identifier(table)} WHERE "  # noqa: S608
     try:
         ((rows,),) = session.execute(query + where)
-    except apsw.SQLError:  # the definition was not parsed correctly, so any row may differ
-        where = "1"
+    except apsw.SQLError as error:
+        if str(error).startswith(_MISSING_CALLEE_ERRORS):
+            return 0, ""  # only a client can compute the values, and its indexes match the stored ones
+        where = "1"  # the definition was not parsed correctly, so any row may differ
         ((rows,),) = session.execute(query + where)
     all_bytes, row_bytes = _sizes(session, table)
     size_bytes = min(all_bytes, rows * row_bytes)
@@ -288,7 +291,7 @@ def _recompute_stored_columns(
         same = f"{quote_identifier(key)} = {quote_identifier(key)}"
         session.execute(f"UPDATE {quote_identifier(table)} SET {same} WHERE {where}")  # noqa: S608
     except (apsw.ConstraintError, apsw.SQLError) as error:
-        return 0, str(error)
+        return 0, "" if str(error).startswith(_MISSING_CALLEE_ERRORS) else str(error)
     finally:
         session.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 1)
     return size_bytes, ""
