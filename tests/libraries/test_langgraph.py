@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any, TypedDict
 
 import pytest
@@ -17,6 +18,7 @@ import aiosqlite
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import START, StateGraph
+from langgraph.store.sqlite import SqliteStore
 
 import dqlite_py
 
@@ -49,3 +51,13 @@ def test_a_graph_resumes_from_its_checkpoint(url: str, steps: Callable[[], Itera
             return int(found["total"])
 
     assert asyncio.run(another_program()) == sum(range(number + 1)) + 1000
+
+
+def test_the_store_finds_items_by_prefix_and_filter(url: str) -> None:
+    with closing(dqlite_py.connect(url, isolation_level=None)) as connection:
+        store = SqliteStore(connection)
+        store.setup()
+        for name, colour in (("lamp", "red"), ("chair", "blue")):
+            store.put(("shop", name), "item", {"colour": colour})
+        assert [item.namespace for item in store.search(("shop",), filter={"colour": "red"})] == [("shop", "lamp")]
+        assert store.list_namespaces(suffix=("chair",)) == [("shop", "chair")]

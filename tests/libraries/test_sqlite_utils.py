@@ -31,4 +31,6 @@ def test_documents_become_tables(url: str, steps: Callable[[], Iterator[int]]) -
     db["owner"].enable_fts(["name"], create_triggers=True)
     assert [row["dog_id"] for row in db["owner"].search("owner 3")] == [6]
     assert db["dog"].columns_dict == {"id": int, "name": str, "years": int}
+    db["dog"].convert("name", str.upper)  # it registers a Python function
+    assert db["dog"].get(0)["name"] == "CLEO"
     db.close()

@@ -70,12 +70,8 @@ def test_exactly_the_listed_tests_fail(mode: str) -> None:
     assert done.returncode == 0, done.stderr
     outcomes = {name.partition(".")[2]: outcome for name, outcome in json.loads(done.stdout).items()}
     print(f"{mode}: {[*outcomes.values()].count('passed')} of {len(outcomes)} tests passed")
-    listed = {
-        name: group.get("may_pass", False)
-        for group in FAILURES
-        for name in (*group.get("both", ()), *group.get(mode, ()))
-    }
+    listed = {name for group in FAILURES for name in (*group.get("both", ()), *group.get(mode, ()))}
     failed = {name: outcome for name, outcome in outcomes.items() if outcome not in {"passed", "skipped"}}
     assert len(outcomes) >= MIN_TESTS
     assert {name: outcome for name, outcome in failed.items() if name not in listed} == {}
-    assert [name for name, may_pass in listed.items() if not may_pass and name not in failed] == []
+    assert listed - failed.keys() == set()

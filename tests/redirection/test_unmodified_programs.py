@@ -142,8 +142,11 @@ def test_beets(programs: Programs, cluster: Cluster, tmp_path: Path) -> None:
     kill_leader(cluster)
     programs.python("-m", "beets", "modify", "--yes", "--nomove", "--nowrite", "title=Lamp")
     assert programs.python("-m", "beets", "list", "--format=$title", "title:lam") == "Lamp\n"
-    done = programs.run(sys.executable, "-m", "beets", "list", "title::^L")  # it calls a Python function
-    assert (done.returncode != 0, "regexp" in done.stderr) == (True, True)
+    kill_leader(cluster)
+    for pattern, listed in (("^L(?=amp)", "Lamp\n"), ("^amp", "")):  # only Python's re has lookahead
+        assert programs.python("-m", "beets", "list", "--format=$title", f"title::{pattern}") == listed
+    programs.python("-m", "beets", "modify", "--yes", "--nomove", "--nowrite", "title::p$", "title=Chair")
+    assert query(cluster, "beets", "SELECT title FROM items") == [("Chair",)]
 
 
 def test_datasette(programs: Programs, cluster: Cluster, tmp_path: Path) -> None:
@@ -188,5 +191,9 @@ def test_llm(programs: Programs, cluster: Cluster) -> None:
     assert programs.python("-c", LLM_ECHO, "--continue", "chair") == "CHAIR\n"
     logged = json.loads(programs.python("-c", LLM_ECHO, "logs", "--json"))
     assert [entry["response"] for entry in logged] == ["LAMP", "CHAIR"]
-    done = programs.run(sys.executable, "-c", LLM_ECHO, "embed", "words", "1", "-m", "length", "-c", "lamp")
-    assert (done.returncode != 0, "temp_md5" in done.stderr) == (True, True), done.stderr  # a Python function
+    for word in ("a", "lamp", "chandelier"):
+        programs.python("-c", LLM_ECHO, "embed", "words", word, "-m", "length", "-c", word)
+    kill_leader(cluster)
+    similar = programs.python("-c", LLM_ECHO, "similar", "words", "-c", "chair").splitlines()
+    assert [json.loads(line)["id"] for line in similar] == ["lamp", "chandelier", "a"]
+    assert query(cluster, "embeddings", "SELECT count(*) FROM embeddings") == [(3,)]
