@@ -461,7 +461,7 @@ class DriverSession:
         begin.idempotency_key, begin.temporary_id = key, self.temporary_tables.hold_id
         started_s = time.monotonic()
         try:
-            transaction = await ClientTransaction.start(self.servers, begin, first)
+            transaction = await ClientTransaction.start(self.servers, begin, first, self.temporary_tables.copy)
         except exceptions.OperationalError as error:
             if exceptions.TIMED_OUT_MESSAGE in str(error):  # the leader did not get the write lock in time
                 raise exceptions.locked_error(time.monotonic() - started_s) from None
@@ -797,7 +797,8 @@ class DriverSession:
         trace, self.trace = self.trace, _no_trace
         try:
             results = [await self.await_aborting_on_interrupt(self._in_transaction([part])) for part in parts]
-            if not all(statements.is_read_only(part.sql) for part in parts):
+            is_restored = self._transaction is not None and self._transaction.has_restored_temporary
+            if is_restored or not all(statements.is_read_only(part.sql) for part in parts):
                 await self.commit()
             return results
         finally:

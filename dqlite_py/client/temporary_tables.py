@@ -3,6 +3,9 @@
 The objects live on the leader, where only an interactive transaction can use them. The client knows
 their names, and sends each statement that may depend on them there. It never forgets a name by
 itself, so after a loss such a statement keeps failing instead of finding a table of the main schema.
+
+Before a commit that changes the objects, the client fetches a copy of them if they are small. A
+leader that does not have them restores them from that copy.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ def creates_temporary_object(sql: str) -> bool:
 class _Objects(NamedTuple):
     names: frozenset[frozenset[str]] = frozenset()  # the words of each name
     has_triggers: bool = False
+    copy: sql_pb2.TemporaryCopy | None = None
 
     @classmethod
     def from_message(cls, message: sql_pb2.TemporaryObjects) -> _Objects:
@@ -94,6 +98,11 @@ class TemporaryTables:
         self._stream: CallStream | None = None  # the leader retains the objects while it is open
         self._keepalive_due_s = 0.0
 
+    @property
+    def copy(self) -> sql_pb2.TemporaryCopy | None:
+        """The copy of the committed objects; None if they are too large, or a commit's outcome is unknown."""
+        return self._committed.copy
+
     def may_be_used_by(self, sql: str, transaction: ClientTransaction | None) -> bool:
         """Return whether a statement may create or use a temporary object. ``transaction`` is the open one."""
         if transaction is not None and transaction.temporary_objects is not None:
@@ -108,8 +117,13 @@ class TemporaryTables:
         if changed is None:
             return await transaction.commit(self.hold_id)
         if self._pending is None:
-            pending = _PendingCommit(transaction, self._committed, _Objects.from_message(changed))
-            hold_id = self.hold_id or (await self._open_hold() if pending.after.names else b"")
+            after, hold_id = _Objects.from_message(changed), self.hold_id
+            if after.names:
+                if not hold_id or transaction.has_restored_temporary:  # the earlier hold may have ended
+                    hold_id = await self._open_hold()
+                is_outdated = transaction.has_written_temporary
+                after = after._replace(copy=await transaction.copy_temporary_database() if is_outdated else self.copy)
+            pending = _PendingCommit(transaction, self._committed, after)
             # One assignment, so that a signal handler cannot interrupt it halfway.
             self._pending, self._committed, self.hold_id = pending, pending.before.union(pending.after), hold_id
         return await self._finish_commit(self._pending)
@@ -158,9 +172,12 @@ class TemporaryTables:
             return stream, response
 
         try:
-            self._stream, response = await self._servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+            opened, response = await self._servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
         except exceptions.NotSupportedError:
             raise exceptions.NotSupportedError(_OLDER_SERVER) from None
+        earlier, self._stream = self._stream, opened
+        if earlier is not None:
+            earlier.cancel()
         forks.register_fork_listener(self)
         self._keepalive_due_s = time.monotonic() + KEEPALIVE_INTERVAL_S
         return bytes(response.temporary_id)
@@ -174,7 +191,7 @@ class TemporaryTables:
 
     def leave_behind(self) -> None:
         """In a forked child, treat the objects as lost. They stay with the parent."""
-        self._pending = None
+        self._pending, self._committed = None, self._committed._replace(copy=None)
         if self.hold_id:
             self.hold_id = _UNKNOWN_HOLD_ID
 

@@ -140,6 +140,9 @@ class ClientTransaction:
         self.begin = begin
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
         self.temporary_objects: sql_pb2.TemporaryObjects | None = None  # as last reported by the leader
+        self.has_written_temporary = False  # the client's copy of the temporary database is outdated
+        self.has_restored_temporary = False  # from that copy; only a commit makes the leader retain it
+        self._temporary_copy: sql_pb2.TemporaryCopy | None = None
         self._ignores_temporary = False  # the connection has temporary objects, and the leader is older
         self.function_calls: sql_pb2.FunctionCalls | None = None  # that the latest statement is waiting for
         self.has_callbacks = False  # the leader has installed them, so every further statement needs them
@@ -154,19 +157,35 @@ class ClientTransaction:
 
     @classmethod
     async def start(
-        cls, servers: FailoverClient, begin: Request.Begin, first: Request | None = None
+        cls,
+        servers: FailoverClient,
+        begin: Request.Begin,
+        first: Request | None = None,
+        temporary_copy: sql_pb2.TemporaryCopy | None = None,
     ) -> ClientTransaction:
         """Begin a transaction through the first server that accepts it.
 
         The request ``first`` is sent together with the Begin message, to save a round trip. Call
         ``result`` to get its result.
+
+        If the leader has lost the connection's temporary objects, the transaction begins again with
+        ``temporary_copy``. That message is cleared if the leader refuses it.
         """
         requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE_NUMBER)]
         if first is not None:
             first.sequence = BEGIN_SEQUENCE_NUMBER + 1
             requests.append(first)
         stream, response = await _open(servers, requests)
+        is_restored = False
+        if response.temporary_lost and temporary_copy is not None and temporary_copy.image:
+            stream.cancel()
+            requests[0].begin.temporary_copy.CopyFrom(temporary_copy)
+            stream, response = await _open(servers, requests)
+            is_restored = response.supports_temporary and not response.temporary_lost
+            if response.temporary_lost:
+                temporary_copy.Clear()
         begun = cls(servers, begin, stream, response.version)
+        begun._temporary_copy, begun.has_restored_temporary = temporary_copy, is_restored
         begun.is_open, begun.are_reads_current = response.open, response.reads_hold
         begun._ignores_temporary = bool(begin.temporary_id) and not response.supports_temporary
         begun._sequence, begun._pending = requests[-1].sequence, first
@@ -185,7 +204,7 @@ class ClientTransaction:
         replayed, self._replay_target = self._replay_target, None
         if replayed is None:
             try:
-                replayed = await with_new_key(lambda key: self.start(self._servers, self._replay_begin(key)))
+                replayed = await with_new_key(self._start_again)
             except exceptions.OperationalError as error:
                 raise exceptions.transaction_lost_error(f"it could not be replayed: {error}") from error
         try:
@@ -210,12 +229,12 @@ class ClientTransaction:
             await replayed.send(self._pending)
         return True
 
-    def _replay_begin(self, key: str) -> Request.Begin:
+    async def _start_again(self, key: str) -> ClientTransaction:
         begin = Request.Begin()
         begin.CopyFrom(self.begin)  # includes the original connection state
         begin.idempotency_key = key
         begin.anew = True  # asks the leader for priority over new transactions
-        return begin
+        return await self.start(self._servers, begin, None, self._temporary_copy)
 
     def batch_request(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
         """Build one request that runs all the statements in ``parts``.
@@ -296,6 +315,7 @@ class ClientTransaction:
             )
         if response.HasField("temporary_objects"):
             self.temporary_objects = response.temporary_objects
+        self.has_written_temporary |= response.temporary_written
         self.function_calls = response.function_calls if response.HasField("function_calls") else None
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
@@ -307,6 +327,20 @@ class ClientTransaction:
         if request.HasField("execute_with_callbacks") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
             self.has_callbacks = True
         self.is_replayable = self.is_replayable and self._history.record(request, response)
+
+    async def copy_temporary_database(self) -> sql_pb2.TemporaryCopy | None:
+        """Return a copy that becomes valid with the commit, which must follow; None if the leader makes none.
+
+        Raises TransactionLost, or an error that has ended the transaction.
+        """
+        self._require_idle()
+        with suppress(CallFailed):  # the stream raises the error again when the response is read
+            await self._send(Request(copy_temporary=Request.CopyTemporary()))
+        response = await self._receive()
+        if not response.open:
+            self.is_open, self.is_lost = False, True
+            raise exceptions.from_statement_error(response.error)
+        return response.temporary_copy if response.HasField("temporary_copy") else None
 
     async def commit(self, temporary_id: bytes = b"") -> int:
         """Commit the transaction and return the database's new version.
@@ -398,9 +432,8 @@ class ClientTransaction:
         TransactionLost is raised. The second transaction then stays open if ``replay`` can use it,
         so that no other writer gets in first.
         """
-        begin = self._replay_begin(self.begin.idempotency_key)
         try:
-            lookup = await ClientTransaction.start(self._servers, begin)
+            lookup = await self._start_again(self.begin.idempotency_key)
         except exceptions.Error as error:
             raise exceptions.outcome_unknown_error(
                 f"the commit got no response, and looking up its outcome failed: {error}"

@@ -870,6 +870,7 @@ class TransactRequest(_message.Message):
         IMPLICIT_FIELD_NUMBER: _builtins.int
         PIPELINED_FIELD_NUMBER: _builtins.int
         TEMPORARY_ID_FIELD_NUMBER: _builtins.int
+        TEMPORARY_COPY_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         timeout_ms: _builtins.int
         """How long the client may be idle while other writers wait; 0 selects the server's limit."""
@@ -901,6 +902,12 @@ class TransactRequest(_message.Message):
         def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Read]:
             """The client's read set; see `reads_hold`."""
 
+        @_builtins.property
+        def temporary_copy(self) -> Global___TemporaryCopy:
+            """If the leader does not have those objects, it restores them from this copy. They then last for
+            this transaction, and its commit may retain them under another ID.
+            """
+
         def __init__(
             self,
             *,
@@ -914,10 +921,11 @@ class TransactRequest(_message.Message):
             implicit: _builtins.bool = ...,
             pipelined: _builtins.bool = ...,
             temporary_id: _builtins.bytes = ...,
+            temporary_copy: Global___TemporaryCopy | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "temporary_copy", b"temporary_copy"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "pipelined", b"pipelined", "reads", b"reads", "temporary_id", b"temporary_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "pipelined", b"pipelined", "reads", b"reads", "temporary_copy", b"temporary_copy", "temporary_id", b"temporary_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -964,6 +972,21 @@ class TransactRequest(_message.Message):
 
     @_typing.final
     class Rollback(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        def __init__(
+            self,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class CopyTemporary(_message.Message):
+        """Requests `temporary_copy`. The copy becomes valid if the next request is a successful commit."""
+
         DESCRIPTOR: _descriptor.Descriptor
 
         def __init__(
@@ -1038,6 +1061,7 @@ class TransactRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     WRITE_BLOB_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
+    COPY_TEMPORARY_FIELD_NUMBER: _builtins.int
     EXECUTE_WITH_CALLBACKS_FIELD_NUMBER: _builtins.int
     FUNCTION_RESULT_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
@@ -1062,6 +1086,8 @@ class TransactRequest(_message.Message):
     @_builtins.property
     def batch(self) -> Global___TransactRequest.Batch: ...
     @_builtins.property
+    def copy_temporary(self) -> Global___TransactRequest.CopyTemporary: ...
+    @_builtins.property
     def execute_with_callbacks(self) -> Global___TransactRequest.ExecuteWithCallbacks:
         """An older leader responds to these two as it does to `batch`."""
 
@@ -1080,17 +1106,18 @@ class TransactRequest(_message.Message):
         rollback: Global___TransactRequest.Rollback | None = ...,
         write_blob: Global___TransactRequest.WriteBlob | None = ...,
         batch: Global___TransactRequest.Batch | None = ...,
+        copy_temporary: Global___TransactRequest.CopyTemporary | None = ...,
         execute_with_callbacks: Global___TransactRequest.ExecuteWithCallbacks | None = ...,
         function_result: Global___FunctionResult | None = ...,
         connection: Global___Connection | None = ...,
         sequence: _builtins.int = ...,
         uses_temporary: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch", "execute_with_callbacks", "function_result"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch", "copy_temporary", "execute_with_callbacks", "function_result"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -1112,6 +1139,9 @@ class TransactResponse(_message.Message):
     FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
     TEMPORARY_OBJECTS_FIELD_NUMBER: _builtins.int
     SUPPORTS_TEMPORARY_FIELD_NUMBER: _builtins.int
+    TEMPORARY_LOST_FIELD_NUMBER: _builtins.int
+    TEMPORARY_WRITTEN_FIELD_NUMBER: _builtins.int
+    TEMPORARY_COPY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: the version of the database."""
     open: _builtins.bool
@@ -1126,6 +1156,10 @@ class TransactResponse(_message.Message):
     """After `begin` with `temporary_id`: set unless the leader is older. Such a leader ignores
     `uses_temporary`, so the client must discard the result of such a request and roll back.
     """
+    temporary_lost: _builtins.bool
+    """After `begin` with `temporary_id`: the leader neither has the objects nor has restored them."""
+    temporary_written: _builtins.bool
+    """The transaction may have changed the temporary database, which outdates the client's copy."""
     @_builtins.property
     def result(self) -> Global___Result: ...
     @_builtins.property
@@ -1142,6 +1176,10 @@ class TransactResponse(_message.Message):
     def temporary_objects(self) -> Global___TemporaryObjects:
         """All temporary objects that the transaction now sees, if they may have changed."""
 
+    @_builtins.property
+    def temporary_copy(self) -> Global___TemporaryCopy:
+        """After `copy_temporary`. Unset if the temporary database exceeds 1 MiB, or the user may not read."""
+
     def __init__(
         self,
         *,
@@ -1155,10 +1193,13 @@ class TransactResponse(_message.Message):
         function_calls: Global___FunctionCalls | None = ...,
         temporary_objects: Global___TemporaryObjects | None = ...,
         supports_temporary: _builtins.bool = ...,
+        temporary_lost: _builtins.bool = ...,
+        temporary_written: _builtins.bool = ...,
+        temporary_copy: Global___TemporaryCopy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "result", b"result", "temporary_objects", b"temporary_objects"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "result", b"result", "temporary_copy", b"temporary_copy", "temporary_objects", b"temporary_objects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_objects", b"temporary_objects", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_copy", b"temporary_copy", "temporary_lost", b"temporary_lost", "temporary_objects", b"temporary_objects", "temporary_written", b"temporary_written", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1188,6 +1229,30 @@ class TemporaryObjects(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TemporaryObjects: _TypeAlias = TemporaryObjects  # noqa: Y015
+
+@_typing.final
+class TemporaryCopy(_message.Message):
+    """A client's temporary database. Both fields are opaque, and the leader refuses a modified copy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    image: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        image: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TemporaryCopy: _TypeAlias = TemporaryCopy  # noqa: Y015
 
 @_typing.final
 class HoldTemporaryRequest(_message.Message):

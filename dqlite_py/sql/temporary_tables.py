@@ -2,7 +2,8 @@
 
 They live in a private writer connection (``sqlite/writers``), so only interactive transactions can
 use them. Between transactions they belong to a *hold*: a stream that the client keeps open on any
-member. The leader frees them when the hold or its own leadership ends.
+member. The leader frees them when the hold or its own leadership ends. If they are small, the client
+has a copy from which a leader can restore them (``temporary_copies``).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.sql import temporary_copies
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.machine import whole_request_error
@@ -50,13 +52,16 @@ class TemporaryDatabase:
     The methods run on the database's writer thread, inside the client's transaction.
     """
 
-    def __init__(self, transaction: InteractiveTransaction, tenant: Tenant, admission: SqlAdmission) -> None:
-        """Make the connection of ``transaction`` private to its client."""
+    def __init__(
+        self, transaction: InteractiveTransaction, tenant: Tenant, admission: SqlAdmission, copy: pb.TemporaryCopy
+    ) -> None:
+        """Make the connection of ``transaction`` private to its client, and restore ``copy`` unless it is empty."""
         self.tenant = tenant
+        self.copy_key = copy.key  # of the client's latest copy
         self.writer_thread = transaction.writer_thread
         self._memory, self._disk = admission.temporary_table_counters(tenant)
         self.writers = transaction.writer_connections
-        self.writer: PrivateWriter = self.writers.make_private(self._on_idle, self._on_close)
+        self.writer: PrivateWriter = self.writers.make_private(self._on_idle, self._on_close, copy.image)
 
     def prepare_commit(self) -> None:
         """Retain the objects beyond the coming commit. Raises StatementError if a quota is used up."""
@@ -172,58 +177,100 @@ class TemporaryTables:
 class TransactionTemporaries:
     """The access of one interactive transaction to its client's temporary objects."""
 
-    __slots__ = ("_database", "_hold_id", "_reported_schema", "_tables", "_tenant", "_transaction", "changed_objects")
+    # The defaults are on the class, because most transactions never change them.
+    _database: TemporaryDatabase | None = None
+    _is_restored = False
+    _reported_schema: int | None = None
+    _report: pb.TransactResponse | None = None  # the fields to add to the latest request's response
+    _copy: pb.TemporaryCopy | None = None  # set if the latest request has returned one
 
     def __init__(
-        self, tables: TemporaryTables, transaction: InteractiveTransaction, tenant: Tenant, hold_id: bytes
+        self, tables: TemporaryTables, transaction: InteractiveTransaction, tenant: Tenant, user: str, hold_id: bytes
     ) -> None:
-        """Prepare the access. ``hold_id`` is empty unless the client already has objects."""
-        self._tables, self._transaction, self._tenant, self._hold_id = tables, transaction, tenant, hold_id
-        self._database: TemporaryDatabase | None = None
-        self._reported_schema: int | None = None
-        self.changed_objects: pb.TemporaryObjects | None = None  # for the latest request's response
+        """Prepare the access. ``hold_id`` is empty unless the client already has objects.
 
-    async def resume(self) -> None:
-        """Move the new transaction to its client's connection, if the leader still has that.
-
-        Otherwise the transaction can still run statements that need no temporary object.
+        ``user`` owns the transaction's idempotency records.
         """
-        database, transaction = self._tables.find(self._hold_id, self._tenant), self._transaction
-        if database is not None:
-            is_open = await transaction.run(lambda _: transaction.writer_connections.resume(database.writer))
-            self._database = database if is_open else None
+        self._tables, self._transaction, self._hold_id = tables, transaction, hold_id
+        self._tenant, self._user = tenant, user
+
+    @property
+    def are_lost(self) -> bool:
+        """Whether the client has objects that this transaction cannot use."""
+        return bool(self._hold_id) and self._database is None
+
+    async def resume(self, copy: pb.TemporaryCopy) -> None:
+        """Move the new transaction to its client's connection, or else restore the objects from ``copy``.
+
+        If neither is possible, the transaction can still run statements that need no temporary object.
+        """
+        retained, transaction = self._tables.find(self._hold_id, self._tenant), self._transaction
+
+        def job(session: SqlConnection) -> None:
+            if retained is not None and transaction.writer_connections.resume(retained.writer):
+                self._database = retained
+            elif copy.image and temporary_copies.is_genuine(session, copy, self._user):
+                self._database = TemporaryDatabase(transaction, self._tenant, self._tables.admission, copy)
+                self._is_restored = True
+
+        await transaction.run(job)
+        self._report = pb.TransactResponse(supports_temporary=True, temporary_lost=self.are_lost)
 
     def require_database(self) -> None:
         """(on the writer thread) Allow temporary objects. Raises StatementError if the client's are lost."""
+        if self.are_lost:
+            raise whole_request_error(SQLITE_ABORT, _LOST)
         if self._database is None:
-            if self._hold_id:
-                raise whole_request_error(SQLITE_ABORT, _LOST)
-            self._database = TemporaryDatabase(self._transaction, self._tenant, self._tables.admission)
+            empty = pb.TemporaryCopy()
+            self._database = TemporaryDatabase(self._transaction, self._tenant, self._tables.admission, empty)
 
     def end_request(self, session: SqlConnection) -> None:
-        """(on the writer thread) Set ``changed_objects`` if the request may have changed the schema."""
-        self.changed_objects = None
-        if self._database is None or not self._database.writer.connection.in_transaction:
+        """(on the writer thread) Find out what a request has changed, for ``add_to_response``."""
+        if self._database is None:
             return
+        self._report = self._copy = None
+        if not self._database.writer.connection.in_transaction:
+            return
+        self._report = pb.TransactResponse(temporary_written=self._database.writer.has_written)
         if (schema := schema_hash(session)) != self._reported_schema:
             rows = [(kind, name.decode(errors="replace")) for kind, name in session.execute(_OBJECTS)]
-            self._reported_schema, self.changed_objects = schema, pb.TemporaryObjects()
+            self._reported_schema, objects = schema, self._report.temporary_objects
+            objects.SetInParent()
             if not all(name.startswith(SQLITE_TABLE_PREFIX) for _, name in rows):
-                self.changed_objects.names.extend(name for _, name in rows)
-                self.changed_objects.has_triggers = any(kind == "trigger" for kind, _ in rows)
+                objects.names.extend(name for _, name in rows)
+                objects.has_triggers = any(kind == "trigger" for kind, _ in rows)
+
+    def make_copy(self, session: SqlConnection, version: int, transaction_key: str) -> None:
+        """(on the writer thread) Copy the temporary database for ``add_to_response``, if it is small."""
+        self._report = self._copy = None
+        if self._database is not None and (image := self._database.writer.image(temporary_copies.MAX_COPY_BYTES)):
+            key = temporary_copies.choose_key(session, self._database.copy_key, self._user, version, transaction_key)
+            if key:
+                self._copy = pb.TemporaryCopy(key=key, image=image)
+                self._report = pb.TransactResponse(temporary_copy=self._copy)
+
+    def add_to_response(self, response: pb.TransactResponse) -> None:
+        """Add the outcome of ``resume``, ``end_request`` or ``make_copy`` to the response of its request."""
+        if self._report is not None:
+            response.MergeFrom(self._report)
+            self._report = None
 
     def retain(self, hold_id: bytes) -> None:
         """Before the commit, associate the objects with the client's hold. Raises StatementError."""
         if self._database is None or not hold_id:
             return
-        if self._hold_id not in {b"", hold_id}:
+        if self._hold_id not in {b"", hold_id} and not self._is_restored:
             raise whole_request_error(SQLITE_MISUSE, "`commit` has another temporary_id than `begin`")
         self._tables.retain(hold_id, self._database)
 
-    def prepare_commit(self, hold_id: bytes) -> None:
+    def prepare_commit(self, session: SqlConnection, hold_id: bytes, version: int) -> None:
         """(on the writer thread) Run as the last step before COMMIT. Raises StatementError."""
-        if self._database is not None:
-            if hold_id:
-                self._database.prepare_commit()
-            else:
-                self._database.flush()
+        if self._database is None:
+            return
+        if not hold_id:
+            self._database.flush()
+            return
+        if self._copy is not None:
+            temporary_copies.record(session, self._copy, self._user, version)
+            self._database.copy_key = self._copy.key
+        self._database.prepare_commit()

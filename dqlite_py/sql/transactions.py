@@ -279,10 +279,10 @@ class LeaderTransactions:
     ) -> pb.TransactResponse:
         writer = await self._acquire_writer(begin, tenant)
         newest, known = writer.database.last_write_index, None
-        temporaries = TransactionTemporaries(self._temporary_tables, writer, tenant, begin.temporary_id)
+        temporaries = TransactionTemporaries(self._temporary_tables, writer, tenant, user, begin.temporary_id)
         try:
             if begin.temporary_id:
-                await temporaries.resume()
+                await temporaries.resume(begin.temporary_copy)
             if begin.idempotency_key:
                 known = await _find_record(writer, begin.idempotency_key, user)
             grant.raise_if_revoked()
@@ -311,9 +311,9 @@ class LeaderTransactions:
         )
         assert isinstance(writer.machine, SqlMachine)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
-        return pb.TransactResponse(
-            version=2 * newest, open=True, reads_hold=holds, supports_temporary=bool(begin.temporary_id)
-        )
+        response = pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
+        temporaries.add_to_response(response)
+        return response
 
     async def _serve_step(self, payload: bytes) -> bytes:
         """Handle a forwarded statement, commit or rollback of an open transaction.
@@ -346,8 +346,7 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
             run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
             response = await run(transaction, request)
-            if (objects := transaction.temporaries.changed_objects) is not None:
-                response.temporary_objects.CopyFrom(objects)
+            transaction.temporaries.add_to_response(response)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
                 try:
                     await transaction.writer.wait_until_confirmed()
@@ -398,6 +397,10 @@ class LeaderTransactions:
 
         def job(session: SqlConnection) -> pb.Result | None:
             cpu_deadline.start()
+            if request.HasField("copy_temporary"):
+                if transaction.may_read:  # the copy may contain rows of the main database
+                    transaction.temporaries.make_copy(session, transaction.version, transaction.idempotency_key)
+                return None
             try:
                 if request.uses_temporary:
                     transaction.temporaries.require_database()
@@ -445,7 +448,7 @@ class LeaderTransactions:
                 idempotency.store_record(
                     session, transaction.idempotency_key, database.last_write_index, b"", b"", transaction.user
                 )
-            transaction.temporaries.prepare_commit(temporary_id)
+            transaction.temporaries.prepare_commit(session, temporary_id, transaction.version)
             return SqlOutcome(
                 pb.ExecuteResponse(), transaction.has_written or bool(transaction.idempotency_key), transaction.tables
             )

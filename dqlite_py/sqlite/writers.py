@@ -8,6 +8,7 @@ same WAL, one transaction at a time. Writer thread only.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from typing import Final
 from weakref import WeakSet
 
@@ -50,8 +51,20 @@ class PrivateWriter:
         COMMIT finishes the main database first. It must have no temporary page left to write, because
         a full disk would then fail a commit that has already taken effect. Raises apsw.Error.
         """
+        self.connection.cache_flush()
+        return self._size_bytes()
+
+    @property
+    def has_written(self) -> bool:
+        """Whether the open transaction may have changed the temporary database."""
+        return self.connection.txn_state("temp") == apsw.SQLITE_TXN_WRITE
+
+    def image(self, max_bytes: int) -> bytes:
+        """Return the pages of the temporary database, or nothing if it is too large. Raises apsw.Error."""
+        return b"" if self._size_bytes() > max_bytes else self.connection.serialize("temp") or b""
+
+    def _size_bytes(self) -> int:
         connection = self.connection
-        connection.cache_flush()
         return int(connection.pragma("page_count", schema="temp") * connection.pragma("page_size", schema="temp"))
 
 
@@ -70,14 +83,24 @@ class WriterConnections:
         if self.current is self._shared:
             self._shared = self._connect()
 
-    def make_private(self, on_idle: Callable[[], bool], on_close: Callable[[], None]) -> PrivateWriter:
-        """Give the shared connection to the client of the open transaction. Raises apsw.Error."""
+    def make_private(self, on_idle: Callable[[], bool], on_close: Callable[[], None], image: bytes) -> PrivateWriter:
+        """Give the shared connection to the client of the open transaction. Raises apsw.Error.
+
+        A non-empty ``image`` becomes its temporary database. It must be trusted, and the transaction
+        must not have run a client's statement yet.
+        """
         connection = self.current
         assert self._active is None
+        self.replace_after_transaction()
+        if image:
+            with closing(apsw.Connection(":memory:")) as source:
+                source.deserialize("main", image)
+                with connection.backup("temp", source, "main") as backup:
+                    backup.step()
+            connection.authorizer = connection.authorizer  # this recompiles statements whose tables are now shadowed
         page_bytes = connection.pragma("page_size", schema="temp")
         connection.pragma("max_page_count", MAX_TEMPORARY_DATABASE_BYTES // page_bytes, schema="temp")
         connection.pragma("cache_size", -_TEMPORARY_CACHE_KIB, schema="temp")
-        self.replace_after_transaction()
         self._active = PrivateWriter(connection, on_idle, on_close)
         self.private.add(self._active)
         _private_connections.add(connection)

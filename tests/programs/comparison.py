@@ -52,6 +52,11 @@ class ComparedClient:
         rows = self.model.execute("SELECT name FROM sqlite_temp_schema WHERE name NOT GLOB 'sqlite_*'")
         return [name for (name,) in rows]
 
+    @property
+    def loses_temporary_objects(self):
+        """Whether the committed objects are too large for the copy that survives a failover."""
+        return bool(self.committed_temporary_names) and self.real.session.temporary_tables.copy is None
+
     def assert_temporary_objects_are_lost(self):
         for name in self.committed_temporary_names * 2:
             found = run_step(self.real, Step(f"SELECT * FROM {name}"))
@@ -153,8 +158,7 @@ class Comparison:
     def _change_leader(self):
         if self._transaction_bytes > REPLAYED_BYTES:
             return
-        # Only the temporary objects of an open transaction survive, by its replay.
-        losers = [client for client in self._clients if client.committed_temporary_names]
+        losers = [client for client in self._clients if client.loses_temporary_objects]
         if any(client.model.in_transaction for client in losers):
             return
         cluster = self._cluster

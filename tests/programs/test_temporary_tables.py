@@ -18,12 +18,13 @@ from tests.kit.processes import Cluster, eventually, run
 from tests.kit.products import Dqlite
 from tests.kit.released import CURRENT_SERVER, released_server, runs_as
 from tests.kit.sql_drivers import Driver, sqlite3_driver
-from tests.kit.users import READ, READWRITE, UserClient, enable_auth_with_users, grant
+from tests.kit.users import READ, READWRITE, WRITE, UserClient, enable_auth_with_users, grant
 from tests.programs.test_dumps import shell
 
 pytestmark = pytest.mark.process
 SCHEMA = "CREATE TABLE t(a); INSERT INTO t VALUES ('main'); CREATE TABLE log(a);"
 SHADOW = "CREATE TEMP TABLE t AS SELECT 'temp' AS a"
+PADDING = "CREATE TEMP TABLE padding AS SELECT zeroblob(1100000)"  # too large for the client's copy
 READ_T = "SELECT a FROM t"
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {})"
 
@@ -177,6 +178,25 @@ def test_no_client_can_change_the_temporary_schema_of_the_shared_connection(driv
         assert "temporary tables" in json.load(response)["results"][0]["error"]
 
 
+@pytest.mark.parametrize("kind", ["current", "outdated", "modified"])
+def test_only_the_genuine_and_current_copy_restores_the_tables(driver, kind):
+    connection = driver.connect(autocommit=True)
+    tables = connection.session.temporary_tables
+    connection.execute(SHADOW)
+    outdated = tables.copy
+    connection.execute("UPDATE t SET a = 'newer'")
+    if kind == "outdated":
+        tables.copy.CopyFrom(outdated)
+    elif kind == "modified":
+        tables.copy.image = tables.copy.image.replace(b"newer", b"forge")
+    tables.hold_id = b"unknown to the leader"
+    for _ in range(2):
+        if kind == "current":
+            assert column(connection, READ_T) == ["newer"]
+        else:
+            assert_lost(connection)
+
+
 def test_an_embedded_node_has_temporary_tables(tmp_path):
     with node(tmp_path) as member, ExitStack() as stack:
         owner, other = (
@@ -259,26 +279,37 @@ def test_a_client_that_vanishes_frees_its_tenants_share(url):
 
 
 @pytest.mark.long
-def test_a_failover_replays_a_transactions_own_tables_and_loses_committed_ones():
+def test_a_failover_loses_only_large_tables_that_are_committed():
     with Cluster(Dqlite(), 3) as cluster, ExitStack() as stack:
         leader = cluster.start().wait_leader()
         endpoints = sorted(cluster.endpoints, key=lambda endpoint: endpoint != leader.address.client)
         url = f"dqlite://{','.join(endpoints)}/app?create=true&timeout=60"
         driver = stack.enter_context(closing(Driver("sync", url)))
         owner, migration = driver.connect(autocommit=True), driver.connect()
-        owner.executescript(SCHEMA + SHADOW)
+        owner.executescript(f"{SCHEMA}{SHADOW};{PADDING}")
+        small = driver.connect(autocommit=True)
+        small.executescript(f"""{SHADOW}; CREATE VIRTUAL TABLE temp.words USING fts5(a);
+            CREATE TEMP TRIGGER g AFTER INSERT ON log BEGIN INSERT INTO words VALUES (new.a); END;
+            INSERT INTO log VALUES ('before')""")
         engine = create_engine(f"dqlite:///app?timeout=60&host={'&host='.join(endpoints)}")
         stack.callback(engine.dispose)
         with engine.begin() as pooled:
             pooled.execute(text(SHADOW))
             assert inspect(pooled).get_temp_table_names() == ["t"]
-        for sql in ("BEGIN", "CREATE TEMP TABLE old AS SELECT * FROM t"):
+            pooled.execute(text(PADDING))
+        for sql in ("BEGIN", "CREATE TEMP TABLE old AS SELECT * FROM t", PADDING):
             migration.execute(sql)
         leader.kill()
         migration.commit()
         assert column(migration, "SELECT a FROM old") == ["main"]
         for sql in (READ_T, READ_T, "CREATE TEMP TABLE IF NOT EXISTS t(a)", "DELETE FROM t", "DROP TABLE t"):
             assert_lost(owner, sql)
+        other = driver.connect()
+        for sql in ("BEGIN IMMEDIATE", READ_T, "COMMIT"):  # the connection that is restored has cached this
+            other.execute(sql)
+        assert column(small, READ_T) == ["temp"]
+        small.execute("INSERT INTO log VALUES ('after')")
+        assert column(small, "SELECT a FROM words('before OR after')") == ["before", "after"]
         owner.execute("INSERT INTO log VALUES (1)")
         with pytest.raises(exc.OperationalError, match="were lost") as raised, engine.connect() as pooled:
             pooled.execute(text(READ_T))
@@ -306,8 +337,13 @@ def test_temporary_tables_need_the_write_permission_and_belong_to_one_user():
         for connection in (alice, root):
             connection.execute(SHADOW)
         alice.session.temporary_tables.hold_id = root.session.temporary_tables.hold_id
+        alice.session.temporary_tables.copy.CopyFrom(root.session.temporary_tables.copy)
         assert_lost(alice)
         assert column(root, READ_T) == ["temp"]
+        admin.call(grant("as", key, kind=WRITE), token)
+        write_only = driver.connect(user="alice", password="wonder", autocommit=True)
+        write_only.execute("CREATE TEMP TABLE secrets AS SELECT * FROM t")
+        assert write_only.session.temporary_tables.copy is None
 
 
 @pytest.mark.long
@@ -332,3 +368,5 @@ def test_a_released_server_refuses_temporary_tables_and_never_reads_the_main_tab
         with pytest.raises(dqlite_py.DatabaseError, match=r"(?i)temporar"):
             late.execute(SHADOW)
         assert column(late, READ_T) == ["main"]
+        cluster.move_leader_to(new)
+        assert column(through_new, READ_T) == ["temp"]

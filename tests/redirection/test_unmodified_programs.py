@@ -42,6 +42,20 @@ ticket.populate({"summary": "lamp", "reporter": "ann", "status": "new"})
 ticket.insert()
 """
 TRAC_ADMIN = ("-c", "import sys, trac.admin.console; sys.exit(trac.admin.console.run())", "env")
+# Pauses the upgrade while the rows of a table exist only in their temporary copy.
+TRAC_PAUSED_ADMIN = """
+import os, sys, time, trac.admin.console, trac.db.api
+create_tables = trac.db.api.DatabaseManager.create_tables
+
+def pause_and_create_tables(*arguments):
+    open("paused", "w").close()
+    while not os.path.exists("resume"):
+        time.sleep(0.05)
+    create_tables(*arguments)
+
+trac.db.api.DatabaseManager.create_tables = pause_and_create_tables
+sys.exit(trac.admin.console.run())
+"""
 LLM_ECHO = """
 import sys, llm, llm.cli, llm.plugins
 
@@ -128,6 +142,23 @@ def test_trac(programs: Programs, cluster: Cluster, tmp_path: Path) -> None:
         assert "dqlite_py cluster" in done.stdout + done.stderr
         programs.python(*TRAC_ADMIN, "upgrade", "--no-backup")  # hotcopy needs the current schema
     assert not (tmp_path / "copy/db/trac.db").exists()
+    assert query(cluster, "trac", "SELECT value FROM system WHERE name = 'database_version'") == [("45",)]
+
+    enums = "SELECT type, name, value FROM enum ORDER BY 1, 2"
+    before = query(cluster, "trac", enums)
+    query(cluster, "trac", "ALTER TABLE enum DROP description")
+    query(cluster, "trac", "UPDATE system SET value = '43' WHERE name = 'database_version'")
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(programs.python, "-c", TRAC_PAUSED_ADMIN, "env", "upgrade", "--no-backup")
+        try:
+            eventually(lambda: (tmp_path / "paused").exists() or running.done(), "the temporary table", 120)
+            kill_leader(cluster)
+        finally:
+            (tmp_path / "resume").touch()
+        running.result()
+    assert (tmp_path / "paused").exists()
+    assert query(cluster, "trac", enums) == before != []
+    assert query(cluster, "trac", "SELECT DISTINCT description FROM enum") == [(None,)]
     assert query(cluster, "trac", "SELECT value FROM system WHERE name = 'database_version'") == [("45",)]
 
 
