@@ -10,7 +10,6 @@ rule serves both the upgrade and the replacement of a lost snapshot.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from dqlite_py.client.function_calls import CallEvaluator
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.settings import Consistency
+from dqlite_py.client.spool import ResponseSpool
 from dqlite_py.client.transaction import (
     ClientTransaction,
     ReadSet,
@@ -55,7 +55,7 @@ class _QueryReply:
         self.response = sql_pb2.TransactResponse(open=True)
         self.is_complete = False
         self._stream = stream
-        self._backlog: deque[sql_pb2.QueryResponse] = deque()  # see ``drain``
+        self._backlog = ResponseSpool()  # see ``drain``
         self._failure: CallFailed | None = None
         self._has_cursor = True
         self._is_receiving = self._owns_stream = False
@@ -97,7 +97,7 @@ class _QueryReply:
         return None if self.is_complete else message
 
     async def drain(self) -> None:
-        """Receive the remaining messages for the cursor, so that the next query can use the stream."""
+        """Spool the remaining messages for the cursor, so that the next query can use the stream."""
         try:
             while not self.is_complete:
                 if (message := await self._next_message()) is not None and self._has_cursor:
@@ -121,8 +121,8 @@ class _QueryReply:
 
     async def receive(self) -> sql_pb2.QueryResponse | None:
         """Return the cursor's next message, or None after the last one. Raises CallFailed."""
-        if self._backlog:
-            return self._backlog.popleft()
+        if (message := self._backlog.pop()) is not None:
+            return message
         if self._failure is not None:
             raise self._failure.copy()
         if not self._has_cursor:

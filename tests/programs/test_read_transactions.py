@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import sys
+import tempfile
 from contextlib import ExitStack, closing
+from io import FileIO
 from random import Random
 
 import pytest
 from sqlalchemy import create_engine, event, text
 
 import dqlite_py
-from dqlite_py.client import deferred
+from dqlite_py.client import deferred, spool
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes import released
 from tests.embedded.test_embedded import node
@@ -179,6 +182,42 @@ def test_a_large_result_streams_beside_later_queries_and_past_the_commit(url, ki
         assert_outdated(reader)
         reader.commit()
         assert overtaken.fetchall() == last.fetchall() == expected
+
+
+def test_unread_rows_wait_on_disk_instead_of_in_memory(url, monkeypatch):
+    monkeypatch.setattr(deferred, "MAX_BUFFERED_RESULT_BYTES", 10_000)
+    with closing(Driver("sync", url)) as driver:
+        reader, _ = connect_pair(driver)
+        reader.execute("BEGIN")
+        overtaken = reader.execute(ROWS)
+        backlog = reader.session._deferred._streaming._backlog
+        assert value(reader, TOTAL) == 0
+        file = backlog._file
+        assert os.fstat(file.fileno()).st_size > 300_000
+        assert len(overtaken.fetchall()) == 600
+        assert file.closed
+
+
+@pytest.mark.parametrize(("obstacle", "reason"), [("limit", "GiB"), ("full disk", "No space"), ("fork", "forked")])
+def test_rows_that_cannot_be_spooled_fail_only_their_cursor(url, monkeypatch, obstacle, reason):
+    monkeypatch.setattr(deferred, "MAX_BUFFERED_RESULT_BYTES", 10_000)
+    if obstacle == "limit":
+        monkeypatch.setattr(spool, "MAX_SPOOL_BYTES", 100_000)
+    elif obstacle == "full disk":
+        monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: FileIO("/dev/full", "w"))
+    with closing(Driver("sync", url)) as driver:
+        reader, _ = connect_pair(driver)
+        reader.execute("BEGIN")
+        overtaken = reader.execute(ROWS)
+        backlog = reader.session._deferred._streaming._backlog
+        assert value(reader, TOTAL) == 0
+        if obstacle == "fork":
+            backlog.leave_behind()
+        for _ in range(2):
+            with pytest.raises(dqlite_py.OperationalError, match=reason):
+                overtaken.fetchall()
+        assert len(reader.execute(ROWS).fetchall()) == 600
+        reader.commit()
 
 
 def test_reads_that_are_too_large_to_record_are_checked_by_table(pair, monkeypatch):
