@@ -888,9 +888,10 @@ class TransactRequest(_message.Message):
         pipelined: _builtins.bool
         """Begin without waiting for the commit of earlier writes or for a confirmation of the leader. The
         response to `begin`, and to a statement that changes rows and returns none, is then provisional:
-        it holds only if the commit succeeds. All other responses wait. Do not put this `version` into
-        an idempotency key, and do not set the field to look up the outcome of a commit. It has no
-        effect with `reads` or `anew`, or on an older leader.
+        it holds only if the commit succeeds. All other responses wait, except for rows that the
+        committed state has too. Do not put this `version` into an idempotency key, and do not set the
+        field to look up the outcome of a commit. It has no effect with `reads` or `anew`, or on an
+        older leader.
         """
         temporary_id: _builtins.bytes
         """The ID under which an earlier commit has retained the client's temporary objects."""

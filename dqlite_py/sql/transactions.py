@@ -24,7 +24,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
-from dqlite_py.sql import idempotency, values
+from dqlite_py.sql import early_reads, idempotency, values
 from dqlite_py.sql.access import (
     encode_write_reply,
     may_read,
@@ -92,6 +92,8 @@ class _OpenTransaction:
     user: str = ""  # the owner of the idempotency record
     has_written: bool = False
     tables: TableSet = NO_TABLES  # the tables that may have changed
+    tenant: str = ""
+    has_committed_rows: bool = False  # the latest request is a query with the same rows on the committed state
     calling: CallingStatement[pb.TransactResponse] | None = None  # the statement that waits for the client
 
     def take_connection_state(self, request: pb.TransactRequest) -> ConnectionState | None:
@@ -308,6 +310,7 @@ class LeaderTransactions:
             begin.implicit,
             temporaries,
             user=user,
+            tenant=tenant.name,
         )
         assert isinstance(writer.machine, SqlMachine)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
@@ -344,12 +347,16 @@ class LeaderTransactions:
             response = await self._commit(transaction, request.commit.temporary_id)
         else:
             transaction.grant.raise_if_revoked()
+            transaction.has_committed_rows = False
             run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
             response = await run(transaction, request)
             transaction.temporaries.add_to_response(response)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
                 try:
-                    await transaction.writer.wait_until_confirmed()
+                    if transaction.has_committed_rows:
+                        await transaction.writer.wait_until_leader_confirmed()
+                    else:
+                        await transaction.writer.wait_until_confirmed()
                 except TransactionEnded:
                     response = rolled_back_response()
             transaction.grant.raise_if_revoked()
@@ -394,9 +401,11 @@ class LeaderTransactions:
         cpu_deadline.stopped = False  # an earlier interrupt was for a finished statement
 
         batch: list[pb.Result] = []  # the results of a batch's successful statements
+        may_return_early = writer.is_pipelined and early_reads.may_be_query(request.execute)
+        snapshot = writer.committed_snapshot() if may_return_early else None
 
         def job(session: SqlConnection) -> pb.Result | None:
-            cpu_deadline.start()
+            cpu_deadline.start_lazily()
             if request.HasField("copy_temporary"):
                 if transaction.may_read:  # the copy may contain rows of the main database
                     transaction.temporaries.make_copy(session, transaction.version, transaction.idempotency_key)
@@ -404,12 +413,16 @@ class LeaderTransactions:
             try:
                 if request.uses_temporary:
                     transaction.temporaries.require_database()
-                if not request.HasField("batch"):
-                    return _run_one(session, transaction, request)
-                _run_batch(session, transaction, request, batch)
-                return None
+                if request.HasField("batch"):
+                    _run_batch(session, transaction, request, batch)
+                    return None
+                result = _run_one(session, transaction, request)
             finally:
                 transaction.temporaries.end_request(session)
+            transaction.has_committed_rows = snapshot is not None and early_reads.has_same_rows(
+                snapshot, session, request.execute, result, packs_rows=transaction.packs_rows, tenant=transaction.tenant
+            )
+            return result
 
         try:
             result = await writer.run(partial(_run_job, transaction, transaction.calling, job))

@@ -16,6 +16,7 @@ place, and which is scheduled and interrupted like any other.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
@@ -44,6 +45,20 @@ class SnapshotMemory(Protocol):
         """Release everything that was reserved, and refuse further reservations."""
 
 
+class _NoMemory:
+    """The account of a snapshot that saves no pages, and is closed by the next checkpoint instead."""
+
+    def try_reserve(self, size_bytes: int) -> bool:  # noqa: ARG002
+        """Refuse the reservation."""
+        return False
+
+    def close(self) -> None:
+        """Do nothing, because nothing is reserved."""
+
+
+NO_SNAPSHOT_MEMORY: Final[SnapshotMemory] = _NoMemory()
+
+
 class ReadSnapshot:
     """One committed state of a database. Its owner must close it."""
 
@@ -66,6 +81,16 @@ class ReadSnapshot:
         assert isinstance(session, apsw.Connection)
         return self._snapshots.run(self, session, query, is_single_use)
 
+    def run_in_write_transaction(self, session: object, query: Callable[[apsw.Connection], T], max_pages: int) -> T:
+        """(on the writer thread) Run ``query`` on this snapshot, and return its result.
+
+        ``session`` is the connection of the open interactive transaction, which keeps the WAL frames in
+        place. Raises SnapshotLost if the snapshot is closed, or if the query reads more than
+        ``max_pages`` pages.
+        """
+        assert isinstance(session, apsw.Connection)
+        return self._snapshots.run_in_write_transaction(self, session, query, max_pages)
+
     def close(self) -> None:
         """Free the snapshot's pages. Its running queries fail with SnapshotLost. Thread-safe."""
         self.is_closed = True  # first: a reader that misses a saved page checks this afterwards
@@ -80,9 +105,13 @@ class _PageReader:
     def __init__(self, snapshot: ReadSnapshot, wal: VirtualWal, read_file_page: Callable[[int], bytes]) -> None:
         self.snapshot, self._wal, self._read_file_page = snapshot, wal, read_file_page
         self._frames = wal.frame_by_page_between(0, _frames_up_to(wal, snapshot.position))
+        self.pages_left = math.inf
 
     def read(self, number: int) -> bytes:
         """Return a page, or ``b""`` if it was never written. Raises SnapshotLost or DamagedPageError."""
+        self.pages_left -= 1
+        if self.pages_left < 0:
+            raise SnapshotLost
         snapshot, frame = self.snapshot, self._frames.get(number)
         image = snapshot.saved_pages.get(number)
         if image is not None:
@@ -180,14 +209,17 @@ class ReadSnapshots:
         self._wal, self._vfs, self._path = wal, vfs, path
         self._read_file_page, self._cache_kib = read_file_page, cache_kib
         self._serials = itertools.count(1)
+        self._latest: tuple[WalPosition | None, int] = None, 0  # the newest snapshot's position and serial
         self._open: dict[ReadSnapshot, None] = {}  # oldest first
-        # At most one connection for each pooled reader, opened when that reader first needs it.
-        self._connections: dict[apsw.Connection, tuple[apsw.Connection, _SnapshotVFS]] = {}
+        # At most one connection for each pooled reader and for the writer (None), opened when first needed.
+        self._connections: dict[apsw.Connection | None, tuple[apsw.Connection, _SnapshotVFS]] = {}
         self.enforces_foreign_keys = False  # the default of new connections
 
     def open(self, pin: WalPin, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
         """Return a snapshot at the pinned position. No checkpoint beyond it may have begun."""
-        snapshot = ReadSnapshot(self, pin, next(self._serials), owner, memory)
+        if pin.position != self._latest[0]:  # otherwise the connections' cached pages stay valid
+            self._latest = pin.position, next(self._serials)
+        snapshot = ReadSnapshot(self, pin, self._latest[1], owner, memory)
         self._open[snapshot] = None
         return snapshot
 
@@ -206,14 +238,33 @@ class ReadSnapshots:
         if snapshot.is_closed or session.open_vfs != self._vfs.vfs_name:
             raise SnapshotLost
         pages = _PageReader(snapshot, self._wal, self._read_file_page)
-        connection, vfs = self._connections.get(session) or self._connect(session, pages)
+        if session not in self._connections:
+            self._connections[session] = self._connect(session, pages)
+        try:
+            return self._run(session, pages, query)
+        finally:
+            if is_single_use:
+                self._disconnect(session)
+
+    def run_in_write_transaction(
+        self, snapshot: ReadSnapshot, session: apsw.Connection, query: Callable[[apsw.Connection], T], max_pages: int
+    ) -> T:
+        """Implement ``ReadSnapshot.run_in_write_transaction``."""
+        if snapshot.is_closed:
+            raise SnapshotLost
+        pages = _PageReader(snapshot, self._wal, self._read_file_page)
+        pages.pages_left = max_pages
+        if None not in self._connections:  # all writer connections share it
+            self._connections[None] = self._connect(session, pages)
+        return self._run(None, pages, query)
+
+    def _run(self, key: apsw.Connection | None, pages: _PageReader, query: Callable[[apsw.Connection], T]) -> T:
+        connection, vfs = self._connections[key]
         vfs.file.pages = pages
         try:
             return run_in_read_transaction(connection, query)
         finally:
             vfs.file.pages = None
-            if is_single_use:
-                self._disconnect(session)
 
     def _connect(self, session: apsw.Connection, pages: _PageReader) -> tuple[apsw.Connection, _SnapshotVFS]:
         name = f"{self._vfs.vfs_name}-snapshot-{next(self._serials)}"
@@ -232,7 +283,6 @@ class ReadSnapshots:
             vfs.unregister()
             raise
         connection.set_progress_handler(is_read_cancelled, PROGRESS_CHECK_STEPS)
-        self._connections[session] = connection, vfs
         return connection, vfs
 
     def close_connections(self) -> None:
@@ -240,7 +290,7 @@ class ReadSnapshots:
         while self._connections:
             self._disconnect(next(iter(self._connections)))
 
-    def _disconnect(self, session: apsw.Connection) -> None:
+    def _disconnect(self, session: apsw.Connection | None) -> None:
         connection, vfs = self._connections.pop(session)
         connection.close()
         vfs.unregister()

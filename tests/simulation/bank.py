@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
@@ -29,6 +30,7 @@ _MAKE = (
 _TAKE = "UPDATE accounts SET amount = amount - ? WHERE id = ?"
 _NOTE = "INSERT INTO transfers VALUES(?)"
 _REWRITE = "UPDATE sheets SET number = number + 1, text = randomblob(700)"  # many pages at once
+_TOTAL = "SELECT sum(amount) FROM accounts"
 _LATEST = "SELECT name FROM transfers ORDER BY rowid DESC LIMIT 1"
 _WRITTEN = "SELECT min(number) || ' ' || max(number) FROM sheets"
 
@@ -62,6 +64,7 @@ class BankClients:
             tasks.create_task(self._founder())
             tasks.create_task(self._clerk())
             tasks.create_task(self._auditor())
+            tasks.create_task(self._rush_hours())
 
     def _member(self, rng: random.Random) -> SimServer:
         members = self._world.responsive_members()
@@ -123,7 +126,11 @@ class BankClients:
 
         async def read() -> None:
             if (await reader.begin(pipelined=True, timeout_ms=500)).open:
-                self._seen.update(map(plain, (await reader.execute(_LATEST)).result.rows))
+                # The writer does not change the total, so this read need not wait for its commit.
+                totals = [*map(plain, (await reader.execute(_TOTAL)).result.rows)]
+                require(totals in ([], [ACCOUNTS * AMOUNT]), f"a pipelined transaction counts {totals}")
+                if totals:
+                    self._seen.update(map(plain, (await reader.execute(_LATEST)).result.rows))
                 await reader.give_up()
 
         if (await writer.begin(pipelined=True, timeout_ms=500)).open and (await writer.execute(_NOTE, (name,))).open:
@@ -156,12 +163,26 @@ class BankClients:
                 await asyncio.sleep(rng.uniform(0, 0.2))
             await asyncio.sleep(rng.uniform(0, 0.3))
 
+    async def _rush_hours(self) -> None:
+        """Start several pipelined transfers at once, so that they read early and share replication rounds."""
+        rng = random.Random(f"{self._world.seed}/rush")
+        work, serial = partial(self._step_by_step, pipelined=True), 0
+
+        async def transfer(name: str) -> None:
+            with suppress(MemberGone, DqliteError):
+                await self._transfer(rng, name, work)
+
+        while self._world.active:
+            serial += 1
+            await asyncio.gather(*(transfer(f"rush/{serial}/{number}") for number in range(5)))
+            await asyncio.sleep(rng.uniform(0, 6))
+
     async def _look(self, rng: random.Random) -> None:
         member = self._member(rng)
         consistency = rng.choice((pb.LINEARIZABLE, pb.BOUNDED, pb.LOCAL))
         request = pb.QueryRequest(
             database=NAME,
-            statement=statement("SELECT sum(amount) FROM accounts"),
+            statement=statement(_TOTAL),
             consistency=consistency,
             max_staleness_ms=1000,
         )
@@ -171,13 +192,16 @@ class BankClients:
         require(lags or rows == [ACCOUNTS * AMOUNT], f"{member.name} counts {rows} {head.error}")
         self._world.coverage.hit("totals read")
 
-    async def _transfer(self, rng: random.Random, name: str) -> None:
+    async def _transfer(
+        self, rng: random.Random, name: str, work: Callable[..., Awaitable[None]] | None = None
+    ) -> None:
         """Make one transfer, retrying with the same idempotency key until the outcome is known."""
         member = self._member(rng)
         _, version = await member.request(query(member, "SELECT 1"))
         key = f"{version}:{name}"
         source, target = rng.sample(range(ACCOUNTS), 2)
-        work = self._at_once if rng.random() < 0.6 else partial(self._step_by_step, pipelined=rng.random() < 0.5)
+        if work is None:
+            work = self._at_once if rng.random() < 0.6 else partial(self._step_by_step, pipelined=rng.random() < 0.5)
         for _ in range(_TRIES):
             try:
                 await work(self._member(rng), key, name, source, target)
@@ -202,8 +226,13 @@ class BankClients:
         begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500, pipelined=pipelined))
         if not begun.open:
             return  # an earlier attempt was committed
+        balance = await member.request(talk.execute("SELECT amount FROM accounts WHERE id = ?", (source,)))
+        require(balance.error.name != "SQLITE_INTERNAL", f"{name}: {balance.error}")
+        if balance.HasField("error"):
+            raise MemberGone
+        (amount,) = map(plain, balance.result.rows)  # a stale value would change the total
         for step in (
-            partial(talk.execute, _TAKE, (1, source)),
+            partial(talk.execute, "UPDATE accounts SET amount = ? WHERE id = ?", (amount - 1, source)),
             partial(talk.execute, _TAKE, (-1, target)),
             partial(talk.execute, _NOTE, (name,)),
             talk.commit,
@@ -220,6 +249,6 @@ class BankClients:
         require(len(names) == len(set(names)), f"{member.name}: a transfer was made twice")
         require(self._done <= set(names), f"{member.name} lost {self._done - set(names)}")
         require(self._seen <= set(names), f"a transaction read {self._seen - set(names)}, which was rolled back")
-        (total,), _ = await member.request(query(member, "SELECT sum(amount) FROM accounts"))
+        (total,), _ = await member.request(query(member, _TOTAL))
         require(total == ACCOUNTS * AMOUNT, f"{member.name} ends with {total}")
         await self._compare(member, 0)

@@ -23,6 +23,7 @@ COVERAGE_EVENTS = (
     "joint changes",
     "compactions",
     "transfers of money",
+    "delayed commits",
     "totals read",
     "sheets written anew",
     "transactions in parts",

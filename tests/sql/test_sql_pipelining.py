@@ -1,8 +1,9 @@
-"""Pipelined transactions begin before earlier ones are committed, and reveal only provisional counts."""
+"""Pipelined transactions begin before earlier ones commit, and reveal only provisional counts and committed rows."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import DqliteError, OutcomeUnknown
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
+from dqlite_py.sql import early_reads
 from dqlite_py.sql.transactions import REPLAY_PRIORITY_S
 from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
@@ -51,7 +55,10 @@ def test_blind_writes_share_a_round_trip_up_to_a_limit(tmp_path: Path, limit: in
     "sql",
     [
         COUNT,
-        "SELECT a FROM t WHERE a < 0",
+        "SELECT a FROM t WHERE a = 1",
+        "SELECT 1 WHERE NOT EXISTS (SELECT * FROM t)",
+        "SELECT CASE count(*) WHEN 0 THEN 1 ELSE 1.0 END FROM t",
+        "WITH unused AS (SELECT 1) DELETE FROM t WHERE a < 0 RETURNING a",
         "CREATE UNIQUE INDEX by_a ON t(a)",
         "INSERT INTO t VALUES(1, 0)",
         "INSERT OR ROLLBACK INTO t VALUES(1, 0)",
@@ -82,6 +89,146 @@ def test_a_result_that_depends_on_a_lost_transaction_is_never_returned(tmp_path:
             assert (response.error.code, response.open, len(response.results)) == (SQLITE_ABORT_ROLLBACK, False, 0)
         assert isinstance(await committing, OutcomeUnknown)
 
+    play_sql(tmp_path, scene)
+
+
+async def begin_after_lost_commit(cluster: SimCluster, sql: str) -> tuple[SimTransaction, asyncio.Future[Any]]:
+    """Return a confirmed, pipelined transaction whose predecessor ran ``sql`` and can never commit."""
+    leader = leader_of(cluster)
+    lost, successor = SimTransaction(leader), SimTransaction(leader)
+    await lost.begin()
+    await lost.execute(sql)
+    begun = asyncio.ensure_future(successor.begin(pipelined=True))
+    await asyncio.sleep(0.1)
+    isolate(cluster, leader)
+    committing = asyncio.ensure_future(outcome_of(lost.commit()))
+    assert (await begun).open
+    return successor, committing
+
+
+def test_rows_that_the_committed_state_has_too_do_not_wait(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await execute(leader_of(cluster), "INSERT INTO t VALUES(1, 10), (2, 20)")
+        reader, committing = await begin_after_lost_commit(cluster, "UPDATE t SET b = 11 WHERE a = 1")
+        for key, rows in ((2, [20]), (3, [])):
+            assert [*map(plain, (await reader.execute("SELECT b FROM t WHERE a = ?", (key,))).result.rows)] == rows
+        assert not committing.done()
+        assert (await reader.execute("SELECT b FROM t WHERE a = 1")).error.code == SQLITE_ABORT_ROLLBACK
+        assert isinstance(await committing, OutcomeUnknown)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_query_that_reads_many_pages_waits_instead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await execute(leader_of(cluster), "INSERT INTO t VALUES(1, zeroblob(100000))")
+        reader, committing = await begin_after_lost_commit(cluster, INSERT)
+        assert (await reader.execute("SELECT length(b) FROM t WHERE a = 1")).open
+        assert not (await reader.execute("SELECT length(hex(b)) FROM t WHERE a = 1")).open
+        await committing
+
+    monkeypatch.setattr(early_reads, "MAX_PAGES", 10)
+    play_sql(tmp_path, scene)
+
+
+def test_all_early_rows_of_a_transaction_come_from_one_committed_state(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, "INSERT INTO t VALUES(1, 0), (2, 0)")
+        cluster.network.latency_s = lambda *_: ROUND_TRIP_S / 2
+        await asyncio.sleep(REPLAY_PRIORITY_S)
+        first, second, reader = (SimTransaction(leader) for _ in range(3))
+        await first.begin(pipelined=True)
+        await first.execute("UPDATE t SET b = 1")
+        queued = asyncio.gather(second.begin(pipelined=True), reader.begin(pipelined=True))
+        await asyncio.sleep(3 * ROUND_TRIP_S)
+        commits = [asyncio.ensure_future(outcome_of(first.commit()))]
+        await asyncio.sleep(0.75 * ROUND_TRIP_S)  # the acknowledgements are on their way
+        await second.execute("UPDATE t SET b = 0 WHERE a = 1")
+        commits.append(asyncio.ensure_future(outcome_of(second.commit())))
+        await queued
+        assert [*map(plain, (await reader.execute("SELECT b FROM t WHERE a = 1")).result.rows)] == [0]
+        await commits[0]
+        isolate(cluster, leader)
+        # 1 is committed by now, but only the lost transaction has it together with that 0.
+        assert (await reader.execute("SELECT b FROM t WHERE a = 2")).error.code == SQLITE_ABORT_ROLLBACK
+        await commits[1]
+
+    play_sql(tmp_path, scene)
+
+
+def test_early_rows_wait_for_the_confirmation_of_the_leader(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        old = leader_of(cluster)
+        isolate(cluster, old)
+        committing, reader = await start_commit(old), SimTransaction(old)
+        await reader.begin(pipelined=True)
+        assert (await reader.execute("SELECT a FROM t WHERE a < 0")).error.code == SQLITE_ABORT_ROLLBACK
+        await committing
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_queued_transactions_share_barriers_and_pipelined_ones_share_log_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_pipelined: bool
+) -> None:
+    clients, rounds, calls = 8, 4, Counter[str]()
+
+    def count_calls(owner: type, name: str) -> None:
+        original = getattr(owner, name)
+
+        def counted(*arguments: Any, **keywords: Any) -> Any:
+            calls[name] += 1
+            return original(*arguments, **keywords)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    async def increment(member: SimReplica, key: int) -> None:
+        for value in range(rounds):
+            transaction = SimTransaction(member)
+            await transaction.begin(pipelined=is_pipelined)
+            (row,) = (await transaction.execute("SELECT b FROM t WHERE a = ?", (key,))).result.rows
+            assert plain(row) == value
+            await asyncio.sleep(0.001)
+            await transaction.execute("UPDATE t SET b = ? WHERE a = ?", (value + 1, key))
+            assert not (await transaction.commit()).HasField("error")
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, statement("INSERT INTO t VALUES(?, 0)", *((key,) for key in range(clients))))
+        cluster.network.latency_s = lambda *_: 0.0001
+        await asyncio.sleep(REPLAY_PRIORITY_S)
+        count_calls(RaftDriver, "begin_read_round")
+        count_calls(LogWriteDispatcher, "write")
+        await asyncio.gather(*(increment(leader, key) for key in range(clients)))
+        assert calls["begin_read_round"] <= clients * rounds / 2
+        assert (calls["write"] / 3 <= clients * rounds / 2) == is_pipelined  # on each member
+        await assert_identical(cluster)
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("successor_does", ["nothing", "a dependent read", "a rollback"])
+def test_a_delayed_commit_is_replicated_whatever_its_successor_does(tmp_path: Path, successor_does: str) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        loop, leader = asyncio.get_running_loop(), leader_of(cluster)
+        cluster.network.latency_s = lambda *_: 0.0001
+        first, second, third = (SimTransaction(leader) for _ in range(3))
+        await first.begin(pipelined=True)
+        await first.execute(INSERT)
+        begun = [asyncio.ensure_future(waiting.begin(pipelined=True)) for waiting in (second, third)]
+        await asyncio.sleep(0.1)
+        committing, began_s = asyncio.ensure_future(first.commit()), loop.time()
+        await begun[0]
+        if successor_does != "nothing":
+            await (second.give_up() if successor_does == "a rollback" else second.execute(COUNT))
+        assert not (await committing).HasField("error")
+        assert loop.time() - began_s < (1.5 if successor_does == "nothing" else 0.5) * delay_s
+        await second.give_up()
+        await begun[1]
+
+    delay_s = SMALL_LIMITS.pipelined_commit_delay_s
     play_sql(tmp_path, scene)
 
 

@@ -108,7 +108,9 @@ class WritePipeline:
         self._batch_delay = GroupCommitDelay(env.limits, self.run_next_batch)
         self._gates = 0
         self._max_batch_commands = env.limits.max_batch_commands
-        self.writer_scheduler = WriteLockScheduler(hosted, env, barrier, self.run_next_batch, transaction_bytes)
+        self.writer_scheduler = WriteLockScheduler(
+            hosted, env, barrier, self.run_next_batch, transaction_bytes, driver.end_delay
+        )
         self._drained: list[asyncio.Future[None]] = []
         self._on_open: Callable[[], None] | None = None
 
@@ -459,6 +461,8 @@ class WritePipeline:
                 else:
                     self._propose(number, batch_requests, *done.result())
                 self.run_next_batch()
+                if self.writer_scheduler.current_transaction is None:
+                    self._driver.end_delay()
                 if self._drained:
                     self._check_drained()
             self._driver.process_outputs()
@@ -485,7 +489,8 @@ class WritePipeline:
             self._resolve_unchanged(number, batch_requests, outcome.results)
             return
         hosted = self._hosted
-        index = self._driver.propose(self.term, data, hosted)
+        may_delay = not self._queue.waiting and self.writer_scheduler.expects_more_pipelined_commits
+        index = self._driver.propose(self.term, data, hosted, may_delay=may_delay)
         if index is None:
             for request in batch_requests:
                 fail_promise(request.promise, NotLeader())

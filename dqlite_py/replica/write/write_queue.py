@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from dqlite_py.errors import (
@@ -32,6 +33,7 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase, Speculativ
 from dqlite_py.replica.write.write_budget import WriteBudget
 from dqlite_py.seams import Clock, Worker
 from dqlite_py.sqlite.database import BatchOutcome
+from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY, ReadSnapshot
 from dqlite_py.sqlite.replacement import ReplacementSource
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY, StatementError
 from dqlite_py.sqlite.writers import WriterConnections
@@ -215,6 +217,7 @@ class _WaitingTransaction:
     transaction: InteractiveTransaction
     lock_granted: asyncio.Future[None]
     busy_deadline_s: float
+    has_joined_barrier: bool = False
 
     def fail(self, error: Exception) -> None:
         """End the wait with ``error``, unless it has already ended."""
@@ -236,11 +239,15 @@ class WriteLockScheduler:
         barrier: ReadBarrier,
         pump: Callable[[], None],
         transaction_bytes: Callable[[], int],
+        end_commit_delay: Callable[[], None],
     ) -> None:
         """Create a scheduler.
 
-        It calls ``pump`` whenever the write pipeline may be able to start new work.
+        It calls ``pump`` whenever the write pipeline may be able to start new work, and
+        ``end_commit_delay`` when delayed log entries must no longer wait for further ones.
         """
+        self.end_commit_delay = end_commit_delay
+        self._was_last_pipelined = False  # the last transaction that got the write lock
         self._max_transaction_bytes = transaction_bytes
         self._hosted = hosted
         self._limits = env.limits
@@ -270,9 +277,7 @@ class WriteLockScheduler:
         lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = _WaitingTransaction(transaction, lock_granted, self.clock.now_s() + busy_timeout_s)
         self.waiting_transactions.append(waiting)
-        # The barrier may end long before the lock is granted. That is safe: even if this leader is
-        # deposed in between, the state that the transaction sees was current after its arrival.
-        self._barrier.join(partial(self._on_leader_confirmed, waiting))
+        self._join_barrier_if_due()
         self._run_next_batch()
         try:
             async with asyncio.timeout(self._limits.request_timeout_s):
@@ -286,6 +291,20 @@ class WriteLockScheduler:
                 raise RequestTimeout from None
             raise
         return transaction
+
+    def _join_barrier_if_due(self) -> None:
+        """Start a read barrier for all waiting transactions that lack one, once one of them is first or second.
+
+        A long queue thus shares one barrier, which runs while the transactions ahead have the lock.
+        The barrier may end long before the lock is granted. That is safe: even if this leader is
+        deposed in between, the state that a transaction sees was current after its arrival.
+        """
+        if all(waiting.has_joined_barrier for waiting in islice(self.waiting_transactions, 2)):
+            return
+        for waiting in self.waiting_transactions:
+            if not waiting.has_joined_barrier:
+                waiting.has_joined_barrier = True
+                self._barrier.join(partial(self._on_leader_confirmed, waiting))
 
     def _on_leader_confirmed(self, waiting: _WaitingTransaction, error: Exception | None) -> None:
         waiting.transaction.record_barrier(is_confirmed=error is None)
@@ -333,6 +352,7 @@ class WriteLockScheduler:
         transaction = self.current_transaction
         assert transaction is not None
         transaction.mark_ended()
+        self.end_commit_delay()
         future = self._hosted.writer.run(self._hosted.db.abort_transaction)
 
         def done(ended: asyncio.Future[None]) -> None:
@@ -356,10 +376,22 @@ class WriteLockScheduler:
 
     def is_transaction_next(self, queued: int) -> bool:
         """Return whether a waiting interactive transaction gets the write lock before the queued commands do."""
-        if not self.has_waiting_transaction:
+        if self.has_waiting_transaction:
+            self._join_barrier_if_due()  # the transactions ahead may have given up
+        if not self.has_waiting_transaction:  # the barrier may have refused all of them
             return False
         first = self.waiting_transactions[0].transaction
         return (first.is_leader_confirmed or first.is_pipelined) and (self.batch_ran_last or not queued)
+
+    @property
+    def expects_more_pipelined_commits(self) -> bool:
+        """Whether the last writer was a pipelined transaction, and at least two more of them are next.
+
+        With fewer, a delay of its log entry would leave the writer idle during the replication.
+        """
+        if self.batch_ran_last or not (self._was_last_pipelined and self.has_waiting_transaction):
+            return False
+        return [waiting.transaction.is_pipelined for waiting in islice(self.waiting_transactions, 2)] == [True, True]
 
     def may_grant_write_lock(self) -> bool:
         """Return whether the next transaction may begin on top of the batches that are still uncommitted."""
@@ -386,7 +418,9 @@ class WriteLockScheduler:
         """Give the write lock to the next waiting transaction."""
         waiting = self.waiting_transactions.popleft()
         self.current_transaction, self.batch_ran_last = waiting.transaction, False
+        self._was_last_pipelined = waiting.transaction.is_pipelined
         waiting.lock_granted.set_result(None)
+        self._join_barrier_if_due()
 
     def take_pending_commit(self, queued: int) -> PendingCommit | None:
         """Remove and return the commit request of the transaction that holds the write lock, or None.
@@ -448,6 +482,7 @@ class InteractiveTransaction:
         self._has_barrier_failed = False
         self._epoch = scheduler.epoch
         self._predecessor: SpeculativeBatch | None = None  # the newest batch uncommitted at ``begin``
+        self._snapshot: ReadSnapshot | None = None  # see ``committed_snapshot``
         self._max_bytes = 0
         self._has_sqlite_begun = False  # writer thread only
         self._hosted = hosted
@@ -479,6 +514,20 @@ class InteractiveTransaction:
     def mark_ended(self) -> None:
         """Mark the transaction as ended, so that it accepts no further statements."""
         self.has_ended = True
+        if self._snapshot is not None:
+            self._snapshot.close()
+
+    def committed_snapshot(self) -> ReadSnapshot | None:
+        """Return a snapshot of the committed state, or None if all earlier writes are committed.
+
+        All calls return the same snapshot. It is closed when the transaction ends, or when a
+        checkpoint overtakes it. It is known to be current after ``wait_until_leader_confirmed``.
+        """
+        if self.has_ended or self._predecessor is None or self._predecessor.is_resolved:
+            return None
+        if self._snapshot is None:
+            self._snapshot = self._hosted.db.open_read_snapshot(self._scheduler, NO_SNAPSHOT_MEMORY)
+        return self._snapshot
 
     def begin(self, max_bytes: int) -> None:
         """Begin the transaction, which has the write lock and may change up to ``max_bytes`` of pages."""
@@ -503,7 +552,15 @@ class InteractiveTransaction:
         This also works after the transaction has ended. If that cannot be established, it rolls the
         transaction back and raises TransactionEnded.
         """
-        scheduler, predecessor = self._scheduler, self._predecessor
+        self._scheduler.end_commit_delay()
+        await self._wait_for(self._predecessor)
+
+    async def wait_until_leader_confirmed(self) -> None:
+        """Wait like ``wait_until_confirmed``, but not for the commit of earlier writes."""
+        await self._wait_for(None)
+
+    async def _wait_for(self, predecessor: SpeculativeBatch | None) -> None:
+        scheduler = self._scheduler
         while not (self.is_leader_confirmed and (predecessor is None or predecessor.is_resolved)):
             if self._has_barrier_failed or self._epoch != scheduler.epoch:
                 self.roll_back()
