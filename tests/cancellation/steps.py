@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from tests.programs import generator
+from tests.programs.functions import register_functions
 
 REQUEST_BYTES = 2000  # in place of the driver's limit, so that small inputs take several requests
 BLOB_BYTES = 5000
@@ -72,6 +73,11 @@ def _fragments(number):
             *(execute("INSERT INTO copy VALUES (?)", number), execute("SELECT * FROM copy"), COMMIT),
             *(execute("INSERT INTO item(n) SELECT sum(n) FROM copy"), execute("DROP TABLE copy"), COMMIT),
         ],
+        "functions": [
+            *(Step("register_functions"), COMMIT, execute("SELECT size(n) FROM item")),
+            *(execute("BEGIN"), execute("SELECT sizes_of(n) FROM item")),
+            *(execute("UPDATE item SET n = size(n)"), COMMIT, execute("INSERT INTO item(n) VALUES (size(?))", number)),
+        ],
         "rollback": [insert, ROLLBACK],
         "conflict": [insert, execute("INSERT OR ROLLBACK INTO item(id) VALUES (1)")],
         "foreign key": [*(execute("INSERT INTO child VALUES (999)"), COMMIT), execute("DELETE FROM child")],
@@ -80,7 +86,8 @@ def _fragments(number):
 
 
 TEMPORARY_PATH = "temporary table"  # it needs a current server and a stable leader
-PATHS = tuple(path for path in _fragments(0) if path != TEMPORARY_PATH)
+FUNCTIONS_PATH = "functions"  # it needs a current server, and a function may catch a signal's exception
+PATHS = tuple(path for path in _fragments(0) if path not in {TEMPORARY_PATH, FUNCTIONS_PATH})
 
 
 def program_for_paths(paths, seed):
@@ -118,6 +125,9 @@ class StepRunner:
         cursor = self.connection.execute(sql, parameters)
         names = [column[0] for column in cursor.description or ()]
         return names, sorted(map(repr, cursor.fetchall())), cursor.rowcount
+
+    def register_functions(self):
+        register_functions(self.connection)
 
     def executemany(self, sql, runs):
         return self.connection.executemany(sql, runs).rowcount

@@ -70,6 +70,13 @@ def test_an_interruption_leaves_temporary_tables_consistent_with_the_database(ta
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("kind", "level"), [*product(KINDS[:2], LEVELS)])
+def test_a_statement_with_python_functions_can_be_interrupted_at_any_point(targets, kind, level):
+    with closing(InterruptionChecker(targets["server"], kind)) as checker:
+        checker.run_every_point(steps.program_for_paths([steps.FUNCTIONS_PATH], seed=1), level, seed=1)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_interruptions_are_harmless_on_released_servers(commit):
     paths = ("large value", "executemany", "script", "stream", "rollback")
