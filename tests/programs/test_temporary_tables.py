@@ -17,6 +17,7 @@ from tests.embedded.test_embedded import node
 from tests.kit.processes import Cluster, eventually, run
 from tests.kit.products import Dqlite
 from tests.kit.released import CURRENT_SERVER, released_server, runs_as
+from tests.kit.requirements import require_module
 from tests.kit.sql_drivers import Driver, sqlite3_driver
 from tests.kit.users import READ, READWRITE, WRITE, UserClient, enable_auth_with_users, grant
 from tests.programs.test_dumps import shell
@@ -249,6 +250,32 @@ def test_a_table_larger_than_the_page_cache_survives_a_rollback_and_a_restore(dr
     connection.commit()
     assert column(driver.connect(), "SELECT sum(i + length(b)) FROM copy") == [20_000 * 20_001 // 2 + 20_000_000]
     assert column(connection, "PRAGMA temp.integrity_check") == column(connection, "PRAGMA integrity_check") == ["ok"]
+
+
+DJANGO = """
+import sys, django.conf
+database = {"ENGINE": "dqlite_py.django", "NAME": "django", "HOST": sys.argv[1]}
+django.conf.settings.configure(DATABASES={"default": database})
+from django.db import OperationalError, connection, transaction
+with connection.cursor() as cursor:
+    with transaction.atomic():
+        cursor.execute(sys.argv[2])
+    assert cursor.execute("SELECT count(*) FROM padding").fetchone() == (1,) and connection.is_usable()
+    connection.connection.session.temporary_tables.hold_id = b"unknown to the leader"
+    try:
+        cursor.execute("SELECT count(*) FROM padding")
+    except OperationalError:
+        sys.exit(connection.is_usable())
+sys.exit("no error")
+"""
+
+
+@pytest.mark.long
+def test_django_discards_a_connection_that_has_lost_its_tables(cluster):
+    require_module("django")
+    dqlite_py.connect(f"dqlite://{cluster.endpoints[0]}/django?create=true").close()
+    done = run([sys.executable, "-c", DJANGO, cluster.endpoints[0], PADDING], 120)
+    assert done.returncode == 0, done.stderr
 
 
 ABANDON = """
