@@ -65,7 +65,8 @@ def _roff(text: str) -> str:
 
 def render_pages(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
     """Yield the man pages of a command and of all its subcommands. Each begins with its title."""
-    ctx = click.Context(command, info_name=name, parent=parent)
+    # Click caches a command's help option, with the names that its first context has.
+    ctx = click.Context(command, info_name=name, parent=parent, **command.context_settings)
     title = ctx.command_path.replace(" ", "-")
     page = RoffFormatter()
     page.write(f'.TH {_roff(title.upper())} 1 "" "dqlite\\-py {PRODUCT_VERSION}"\n')

@@ -7,10 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
 from dqlite_py.cli.commands import COMMANDS
 from dqlite_py.cli.main import main
+from dqlite_py.cli.manual import render_pages
 from tests.kit.requirements import require_program
 
 
@@ -26,6 +28,12 @@ def test_each_command_has_a_page(folder: Path) -> None:
     assert {"dqlite-py.1", *(f"dqlite-py-{name}.1" for name in COMMANDS)} <= names
     page = (folder / "dqlite-py-member-add.1").read_text()
     assert ".SH SYNOPSIS\n.B dqlite\\-py member add\n" in page
+
+
+def test_a_page_has_the_short_help_option_of_its_command() -> None:
+    # A new command, because one that has shown its help has cached the option.
+    command = click.Command("server", context_settings={"help_option_names": ["-h", "--help"]})
+    assert ".B \\-h, \\-\\-help\n" in next(render_pages(command, "server", None))
 
 
 def test_groff_finds_no_fault_and_shows_what_help_says(folder: Path) -> None:
