@@ -5,6 +5,8 @@ Click handles every command line except one that starts a server.
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Sequence
 from importlib import import_module
 from io import StringIO
@@ -48,6 +50,7 @@ COMMAND_SECTIONS = {
     },
 }
 COMMANDS = {name: entry for section in COMMAND_SECTIONS.values() for name, entry in section.items()}
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 class LazyGroup(SuggestingGroup):
@@ -121,4 +124,10 @@ def run_command(arguments: Sequence[str] | None) -> int:
         if isinstance(error.__cause__, KeyboardInterrupt):
             click.echo("dqlite-py: interrupted", err=True)
         return 1
+    except UnicodeEncodeError as error:
+        # Python decodes such an argument with surrogates, which no request can contain.
+        if error.encoding != "utf-8" or not any(map(_SURROGATE.search, sys.argv if arguments is None else arguments)):
+            raise
+        click.echo("dqlite-py: an argument is not valid UTF-8: convert it, or check the locale", err=True)
+        return click.UsageError.exit_code
     return result if isinstance(result, int) else 0

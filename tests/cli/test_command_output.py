@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from dqlite_py.cli.main import main
 from tests.kit.processes import REPOSITORY, eventually
 
 COMMAND = [sys.executable, "-m", "dqlite_py"]
@@ -30,6 +31,12 @@ def test_a_closed_output_pipe_is_silent(arguments: list[str]) -> None:
         assert process.stderr is not None
         process.stdout.close()
         assert process.stderr.read() == b""
+
+
+@pytest.mark.parametrize("arguments", [["bearer-token", "issue"], ["webhook", "remove"]])
+def test_an_argument_that_is_not_utf8_gives_one_line(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*arguments, b"caf\xe9".decode(errors="surrogateescape")]) == 2
+    assert capsys.readouterr().err == "dqlite-py: an argument is not valid UTF-8: convert it, or check the locale\n"
 
 
 def test_an_interrupted_command_prints_no_traceback() -> None:
