@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from dqlite_py.api.error_codes import STATUS_BY_ERROR, go_code_name
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
-from dqlite_py.auth.refusals import AuthRefusal
+from dqlite_py.auth.refusals import AuthRefusal, InvalidAuthToken
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchHub
@@ -57,7 +57,7 @@ class WatchAuthorizer:
 
     A new watcher needs a token that is valid at that time. Afterwards only the user's read
     permission matters, because tokens expire routinely and a running watch is not a new request.
-    The revocation of a bearer token does end its watchers.
+    The revocation or expiry of a bearer token does end its watchers.
     """
 
     def __init__(self, gate: AccessGate, call: CallContext) -> None:
@@ -97,6 +97,8 @@ class WatchAuthorizer:
         """
         if request is self._last_request and self._reason:
             return self._reason
+        if self._auth_cache.has_token_expired(self._caller):
+            return _format_refusal(InvalidAuthToken())
         state = self._auth_cache.state
         try:
             state.require_token_not_revoked(self._caller)

@@ -6,22 +6,26 @@ revocation reaches running operations like any other change of users.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
 import math
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import BearerTokenNotFound, InvalidAuthToken, TokenDescriptionTooLong
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.auth.tokens import AuthCommands, TokenProvider
+from dqlite_py.errors import RequestTimeout
 from dqlite_py.pb import bearer_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.seams import Random
 
 MAX_DESCRIPTION_CHARACTERS: Final = 200
+MAX_EXPIRY_WAIT_S: Final = 60.0  # the wall clock may jump during a wait
 _ID_BYTES: Final = 8
 _SECRET_BYTES: Final = 32
 TOKEN_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
@@ -52,8 +56,26 @@ class BearerTokens:
         return await self._login_tokens.issue_token(caller)
 
     async def run(self) -> None:
-        """Maintain the login tokens until cancelled. Bearer tokens need no background work."""
-        await self._login_tokens.run()
+        """Maintain the login tokens, and end the operations of expired bearer tokens, until cancelled."""
+        changed = asyncio.Event()
+        self._auth_cache.subscribe(changed.set)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._login_tokens.run())
+            while True:
+                changed.clear()
+                with suppress(RequestTimeout, TimeoutError):
+                    async with asyncio.timeout(self._note_expired_tokens(await self._auth_cache.committed_state())):
+                        await changed.wait()
+
+    def _note_expired_tokens(self, state: AuthState) -> float | None:
+        """Pass the expired tokens to the auth cache. Return the time until the next check, if one is needed."""
+        now_s = self._wall_s()
+        left_s = {
+            token_id: token.expires_s - now_s for token_id, token in state.bearer_tokens.items() if token.expires_s
+        }
+        self._auth_cache.set_expired_tokens(frozenset(token_id for token_id in left_s if left_s[token_id] <= 0))
+        # The check continues after the last expiry, because the clock may be set back.
+        return min([MAX_EXPIRY_WAIT_S, *(wait_s for wait_s in left_s.values() if wait_s > 0)]) if left_s else None
 
     async def identify_caller(self, token: str) -> Caller:
         """Return the user of a bearer token or a login token. Raises InvalidAuthToken.

@@ -46,6 +46,7 @@ class AuthCache:
         self._listeners: list[Callable[[], None]] = []
         # An ordered set of callbacks for each new committed state; see ``grants.PermissionRevocationMonitor``.
         self.observers: dict[Callable[[AuthState], None], None] = {}
+        self._expired_token_ids: frozenset[str] = frozenset()  # of bearer tokens, by this member's clock
 
     # --- writer --------------------------------------------------------------------------------
     def load_writer_thread_state(self, session: SqlConnection) -> None:
@@ -146,6 +147,21 @@ class AuthCache:
         if serial == self._change_count and self._stale:
             self._install(state)
 
+    def set_expired_tokens(self, token_ids: frozenset[str]) -> None:
+        """Record which bearer tokens have expired, and recheck the running operations if that has changed.
+
+        The committed state must not be stale, or watches would resume before their check.
+        """
+        assert not self._stale
+        if token_ids != self._expired_token_ids:
+            self._expired_token_ids = token_ids
+            self._state_changed.set()
+            self._notify_observers()
+
+    def has_token_expired(self, caller: Caller) -> bool:
+        """Return whether the running operations of a caller must end because its bearer token has expired."""
+        return self.state.enabled and caller.token_id in self._expired_token_ids
+
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Register ``callback`` to be called whenever a change of users or roles is applied.
 
@@ -170,8 +186,11 @@ class AuthCache:
         self._stale, self.is_auth_disabled = False, not state.enabled
         self._reload_needed.clear()
         self._fresh.set()
+        self._notify_observers()
+
+    def _notify_observers(self) -> None:
         for observe in list(self.observers):
-            observe(state)
+            observe(self.state)
 
     def _notify_listeners(self) -> None:
         for listener in self._listeners:

@@ -18,9 +18,9 @@ class PermissionRevocationMonitor:
     """A long-running operation's permission, monitored so that its loss is detected.
 
     The grant is revoked when a committed change removes the permission or changes the user's
-    password. If the caller used a bearer token, that token's revocation counts instead of the
-    password. Unrelated changes and expired tokens do not revoke the grant. This class does not
-    replace the permission check at the start of the operation.
+    password. If the caller used a bearer token, that token's revocation or expiry counts instead of
+    the password. Unrelated changes and expired login tokens do not revoke the grant. This class does
+    not replace the permission check at the start of the operation.
 
     A lagging member may not know yet that the user has the permission. The grant is therefore never
     revoked before this member has seen the permission at least once. Use this class only on the
@@ -58,10 +58,10 @@ class PermissionRevocationMonitor:
             self._notification.cancel()
 
     def _observe(self, state: AuthState) -> None:
-        before = self._permitted_by
-        if self._is_permitted(state) and (before is None or self._same_password(before, state)):
+        before, has_expired = self._permitted_by, self._auth_cache.has_token_expired(self._caller)
+        if not has_expired and self._is_permitted(state) and (before is None or self._same_password(before, state)):
             self._permitted_by = state
-        elif before is not None:
+        elif has_expired or before is not None:
             self.close()
             self.is_revoked = True
             # Deferred because the replica is in the middle of applying an entry.

@@ -70,6 +70,25 @@ def test_a_token_lasts_until_it_expires_or_its_user_is_deleted(tmp_path: Path) -
     run_scenario(tmp_path, scenario, size=1, kind=ServedCluster)
 
 
+def test_an_expiry_ends_only_the_operations_of_that_token(tmp_path: Path) -> None:
+    async def scenario(cluster: Any) -> None:
+        scene = await set_up(cluster)
+        for user, ttl_s in (("bob", 100), ("ann", 2)):
+            scene.tokens[user] = (await issue(scene, user=user, ttl_s=ttl_s)).token
+        for user, database in (("ann", "one"), ("bob", "two")):
+            for method in ("SQL/Backup", "SQL/Transact"):
+                await scene.start(method, user, database)
+        await asyncio.sleep(3.1)
+        assert isinstance(scene.running["SQL/Backup", "one"].stream.task.exception(), refusals.PermissionDenied)
+        async with asyncio.timeout(1.0):  # the transaction no longer holds the write lock
+            await scene.as_root("one", "INSERT INTO t VALUES(1)")
+        assert not scene.running["SQL/Backup", "two"].stream.task.done()
+        assert (await scene.running["SQL/Transact", "two"].stream.exchange(execute={"sql": "SELECT 1"})).open
+        await scene.close("SQL/Backup", "SQL/Transact")
+
+    run_scenario(tmp_path, scenario, kind=ServedCluster)
+
+
 def test_refused_requests_store_no_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "MAX_BEARER_TOKENS", 1)
 
@@ -120,6 +139,9 @@ def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_no
             assert next(ended).canceled
             assert next(lasting).events
         assert (http_status(member, token), http_status(member, other)) == (401, 200)
+        with client.watch(command(member, "issue", "alice", "--ttl", "10s").stdout.strip()) as expiring:
+            expiring.send(rpc.WatchRequest(create_request={"key": b"a"}))
+            assert (next(expiring).canceled, next(expiring).canceled) == (False, True)
         stored = b"".join(path.read_bytes() for path in member.address.directory.rglob("*") if path.is_file())
         assert not [secret for secret in (token, other) if secret[-64:].encode() in member.log() + stored]
 
