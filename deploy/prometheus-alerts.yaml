@@ -134,3 +134,17 @@ groups:
         annotations:
           summary: "The witness {{ $labels.instance }} lacks log entries that a lagging server needs"
           description: Do not stop the up-to-date server until the other one has caught up. Check the logs of the lagging server and the witness.
+      - alert: WebhookStopped
+        expr: dqlite_webhooks{state="stopped"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports a webhook that cannot continue without a gap"
+          description: Run `dqlite-py webhook list` for the cause. The receiver gets no changes until you run `dqlite-py webhook reset`.
+      - alert: WebhookBehind
+        expr: dqlite_webhook_lag_seconds > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports changes that have waited {{ $value | humanizeDuration }} for a webhook"
+          description: Run `dqlite-py webhook list` for the error, and check the receiver. The webhook stops if the change log's retention is exceeded.

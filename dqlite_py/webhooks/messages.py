@@ -80,7 +80,8 @@ def _encode_changes(data: bytes, encode: JsonEncoder) -> bytes:
     JSON repeats the column names in every row, so a small chunk can become arbitrarily large. Its
     changes are then replaced by one ``reread`` for each table, as the change log does for a huge row.
     """
-    items, size_bytes = [], 0
+    # Encoding a huge row only to measure it would hold the GIL, and take many times the row's size.
+    items, size_bytes = [], len(data) if len(data) > MAX_EVENT_BYTES else 0
     tables: dict[str, None] = {}
     for change in decode_changes(data):
         tables |= dict.fromkeys(change["tables"] if change["op"] == "schema" else [change["table"]])

@@ -58,6 +58,8 @@ PROVOKED: Final[dict[str, dict[str, str]]] = {
     "CertificateEnds": {'dqlite_tls_certificate_expiry_timestamp_seconds{subject="n1"}': f"{13 * DAY_S}{STEADY}"},
     "FewFilesLeft": {"os_fd_used": f"90{STEADY}", "os_fd_limit": f"100{STEADY}"},
     "WitnessBehind": {"dqlite_witness_covers_servers": f"0{STEADY}"},
+    "WebhookStopped": {'dqlite_webhooks{state="stopped"}': f"1{STEADY}"},
+    "WebhookBehind": {"dqlite_webhook_lag_seconds": f"600{STEADY}"},
 }
 
 

@@ -23,6 +23,7 @@ from tests.integration.test_rollback import roll_back, save
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.released import CURRENT_SERVER, released_server, restart_as
+from tests.kit.requirements import MOUNTS, requires
 from tests.kit.scraping import scrape
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.dqlite_only]
@@ -43,6 +44,7 @@ class Receiver(ThreadingHTTPServer):
         self.arguments = ["app", f"https://127.0.0.1:{self.server_port}/hush", f"--receiver-ca={authority.path}"]
         self.secret_option = f"--secret-file={folder / 'secret'}"
         self.sequence = ""
+        self.is_down = False
         self.received: list[Any] = []  # the value of each inserted row, and the kind of every other change
 
     def wait_for(self, *expected: Any) -> None:
@@ -57,6 +59,9 @@ class Handler(BaseHTTPRequestHandler):
             message = Webhook(SECRET).verify(self.rfile.read(int(self.headers["content-length"])), dict(self.headers))
         except WebhookVerificationError:
             self.send_error(401)
+            return
+        if self.server.is_down:
+            self.send_error(503)
             return
         for event in message["data"]["events"]:
             if event["sequence"] > self.server.sequence:
@@ -135,6 +140,31 @@ def test_a_restored_database_is_announced_and_a_restored_cluster_is_silent(tmp_p
         assert command(member, "webhook", "reset", "app").returncode == 0
         execute(member, "INSERT INTO t VALUES(3)")
         receiver.wait_for(*before, "reset", 3)
+
+
+def test_a_backlog_is_delivered_while_the_disk_is_full(tmp_path: Path, receiver: Receiver) -> None:
+    requires(MOUNTS)
+    (disk := tmp_path / "disk").mkdir()
+    assert run(["mount", "-t", "tmpfs", "-o", "size=300m", "tmpfs", str(disk)]).returncode == 0
+    try:
+        with Cluster(size=1, directory=disk) as cluster:
+            (member,) = cluster.start().members
+            set_up(member, receiver)
+            receiver.is_down = True
+            execute(member, "INSERT INTO t VALUES(2)")
+            wait_for_state(member, "response")
+            assert "No space" in run(["dd", "if=/dev/zero", f"of={disk / 'filler'}", "bs=1M", "count=300"]).stderr
+            receiver.is_down = False
+            receiver.wait_for("reset", 1, 2)
+            wait_for_state(member, "ok")
+            assert command(member, "webhook", "reset", "app").returncode == 0
+            receiver.wait_for("reset", 1, 2, "reset")
+            (disk / "filler").unlink()
+            member.restart()
+            execute(member, "INSERT INTO t VALUES(3)")
+            receiver.wait_for("reset", 1, 2, "reset", 3)
+    finally:
+        run(["umount", "--lazy", str(disk)])
 
 
 @pytest.mark.parametrize("commit", [FIRST, SECOND])
