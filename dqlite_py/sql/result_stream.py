@@ -117,7 +117,6 @@ class ResultStream:
         self._error: StatementError | None = None  # sent after all rows, and invalidates them
         self._leader_response: pb.QueryResponse | None = None  # set if the query was forwarded
         self._ignores_version = False  # the leader is too old to accept a forwarded query
-        self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
         self._pending_rows: list[bytes] = []  # the encoded rows of the unfinished chunk
         self._chunk_bytes = FIRST_CHUNK_BYTES
         self._max_chunk_bytes = MAX_CHUNK_BYTES
@@ -152,7 +151,8 @@ class ResultStream:
             # Rows are encoded one by one, because the next may be large and two large rows should
             # not be in memory together. This loop takes most of a scan's time.
             add, size_bytes = self._pending_rows.append, 0
-            for packed in map(self._pack, self._limit_rows(rows) if self._rows_left else rows):
+            pack = msgpack.Packer().pack  # its buffer grows to the largest row, so it must not outlive the query
+            for packed in map(pack, self._limit_rows(rows) if self._rows_left else rows):
                 add(packed)
                 size_bytes += len(packed)
                 if size_bytes > self._chunk_bytes:

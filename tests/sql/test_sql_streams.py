@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,25 @@ def during_query(member: SqlReplica, monkeypatch: pytest.MonkeyPatch, act: Calla
         return now_s()
 
     monkeypatch.setattr(member.sql, "_now_s", acting_now_s)
+
+
+def test_a_spooled_row_takes_no_memory_while_its_client_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(result_stream, "MAX_TOTAL_PAUSE_S", 0)
+    monkeypatch.setattr(result_stream, "MAX_BUFFER_BYTES", 1000)
+    request = pb.QueryRequest(database=NAME, statement=statement("SELECT zeroblob(2000000)"))
+
+    async def scene(cluster: SimCluster) -> None:
+        tracemalloc.start()
+        try:
+            stream = await leader_of(cluster).sql.query(request, None)
+            await asyncio.sleep(0.1)
+            snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, result_stream.__file__)])
+        finally:
+            tracemalloc.stop()
+        assert rows_of(await collect_responses(stream)) == [bytes(2_000_000)]
+        assert sum(trace.size for trace in snapshot.traces) < 1_000_000
+
+    play_sql(tmp_path, scene)
 
 
 def test_the_first_chunk_is_small_and_carries_the_version(tmp_path: Path) -> None:
