@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 from random import Random
 
 import pytest
@@ -87,3 +88,15 @@ def test_a_malformed_body_is_refused(body):
     with pytest.raises(HranaError) as refused:
         decode_body(body if isinstance(body, bytes) else json.dumps(body).encode(), False)
     assert (refused.value.code, refused.value.status) == ("PROTOCOL_ERROR", 400)
+
+
+def test_a_high_parameter_number_takes_no_memory():
+    body = json.dumps({"requests": [execute(f"SELECT ?30000, :a -- {'x' * 5000}")] * 4}).encode()
+    decode_body(body, False)  # compiles the patterns
+    tracemalloc.start()
+    try:
+        decoded = decode_body(body, False)
+        assert tracemalloc.get_traced_memory()[0] < 200_000
+    finally:
+        tracemalloc.stop()
+    assert decoded.requests[0].steps[0].statement.sql.parameters == [None] * 29_999 + ["?30000", ":a"]

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
-from dqlite_py.api.hrana import streams
+from dqlite_py.api.hrana import handler, streams
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql import admission, result_stream
 from dqlite_py.sql.access import SQL_KEY_PREFIX
 from tests.hrana.simulated import SimStream, run_hrana_scenario
-from tests.kit.hrana_client import CLOSE, GET_AUTOCOMMIT, stmt, transaction_steps
+from tests.kit.hrana_client import CLOSE, GET_AUTOCOMMIT, decode_rows, execute, stmt, transaction_steps
 from tests.kit.sim_scenarios import isolate, others_than
 from tests.kit.users import add_user, grant, grant_role
+from tests.kit.web_client import RecordedResponse, request
 from tests.simulation.test_stale_members import PARTITION_S, STALE_MEMBERS, change_auth, cut_off
 
 CREATE, INSERT, COUNT = "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)", "SELECT count(*) FROM t"
@@ -121,6 +124,76 @@ def test_abandoned_transactions_and_requests_do_not_block_writers(tmp_path):
         assert await impatient.run_each(INSERT, COUNT) == ["BATON_REUSED", [(1,)]]
 
     run_hrana_scenario(tmp_path, scene)
+
+
+def test_a_rollback_does_not_let_the_rest_of_a_repeated_request_run(tmp_path):
+    async def scene(cluster):
+        stream = SimStream(cluster.leader)
+        await stream.run(CREATE)
+        baton = stream.baton
+        for _ in range(2):
+            stream.baton = baton
+            await stream.post("pipeline", requests=[batch(INSERT), batch(INSERT)])
+        assert await stream.run(COUNT) == [(2,)]
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
+class SlowResponse(RecordedResponse):
+    """The response to a client that reads only once ``is_reading`` is set."""
+
+    def __init__(self, is_reading):
+        super().__init__()
+        self._is_reading = is_reading
+
+    async def write(self, data):
+        await super().write(data)
+        await self._is_reading.wait()
+
+
+@pytest.mark.parametrize("begin", ["SELECT 1", "BEGIN"])
+def test_large_rows_are_sent_in_parts_and_count_against_the_quota_until_then(tmp_path, monkeypatch, begin):
+    for name in ("MAX_BUFFERED_ROWS_BYTES", "MAX_UNSPOOLED_ROWS_BYTES"):
+        monkeypatch.setattr(admission, name, 1000)
+    monkeypatch.setattr(result_stream, "MAX_TOTAL_PAUSE_S", 0)
+    row = ('\0é"😀' * 50_000, 7, bytes(range(250)) * 400)
+    body = json.dumps({"requests": [execute(begin), execute("SELECT * FROM t"), CLOSE]}).encode()
+
+    async def scene(cluster):
+        stream, is_reading = SimStream(cluster.leader), asyncio.Event()
+        await stream.run("CREATE TABLE t (a, b, c)")
+        await stream.run("INSERT INTO t VALUES (?, ?, ?), (1, 2, 3)", row)
+        responses = [SlowResponse(is_reading) for _ in range(3)]
+        serving = asyncio.gather(*(cluster.leader.hrana(request("/hrana/app/v3/pipeline", body), r) for r in responses))
+        await asyncio.sleep(2)
+        started_count = sum(bool(response.pieces) for response in responses)
+        is_reading.set()
+        await serving
+        assert started_count == 2  # one in each quota
+        for response in responses:
+            assert max(map(len, response.pieces)) < 400_000
+            assert decode_rows(response.json()["results"][1]["response"]["result"]) == [row, (1, 2, 3)]
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
+def test_a_write_is_rolled_back_if_unread_results_leave_no_memory_for_its_own(tmp_path, monkeypatch):
+    monkeypatch.setattr(handler, "MAX_UNSENT_RESULTS_BYTES", 1000)
+    large = f"{INSERT} RETURNING zeroblob(2200000)"
+
+    async def scene(cluster):
+        stream, is_reading = SimStream(cluster.leader), asyncio.Event()
+        await stream.run(CREATE)
+        unread = request("/hrana/app/v3/pipeline", json.dumps({"requests": [execute(large), CLOSE]}).encode())
+        serving = asyncio.ensure_future(cluster.leader.hrana(unread, SlowResponse(is_reading)))
+        await asyncio.sleep(1)
+        outcomes = await stream.run_each(large, "BEGIN", INSERT, large, "COMMIT", COUNT)
+        is_reading.set()
+        await serving
+        assert outcomes == [LOST, [], [], LOST, LOST, [(1,)]]
+        assert await stream.run(large) == [(bytes(2_200_000),)]
+
+    run_hrana_scenario(tmp_path, scene, size=1)
 
 
 def test_a_waiting_request_keeps_no_lock_after_its_client_has_moved_on(tmp_path):

@@ -23,10 +23,12 @@ from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS, split_statements
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
 VALUES_PER_TIME_SLICE: Final = 2000
+SLICE_CHARS: Final = 48 << 10  # of texts and blobs encoded at once; a multiple of 3, for base64
 STEP_WORK: Final = 10  # a request or step takes as long as this many values
 MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
 STATEMENTS_PER_SPLIT: Final = 500
 _NOT_AUTOCOMMIT: Final = Condition("not", -1, (Condition("is_autocommit"),))
+_SIZED_TYPES: Final = (str, bytes)
 _STATISTICS: Final = '"rows_read":0,"rows_written":0,"query_duration_ms":0'
 
 # Receives a chunk of the response, and whether it is the last.
@@ -74,6 +76,18 @@ class _Executed(NamedTuple):
         rowid = "null" if self.last_rowid is None else f'"{self.last_rowid}"'
         fields = "".join([f',"{name}":{rowid}' for name in rowid_fields])
         return f'"affected_row_count":{max(self.rows.rowcount, 0)}{fields}'
+
+
+class _RowFormat(NamedTuple):
+    """The text around the values of each row, and between two rows."""
+
+    opening: str
+    closing: str
+    separator: str
+
+
+_ARRAY_ROWS: Final = _RowFormat("[", "]", ",")
+_CURSOR_ROWS: Final = _RowFormat('{"type":"row","row":[', "]}\n", "")
 
 
 class _Batch:
@@ -155,12 +169,12 @@ async def _execute(session: HranaSession, statement: Statement, output: Output) 
     return _Executed(rows, _rowid_for(sql, session.session_state.state.last_insert_rowid), statement.wants_rows)
 
 
-async def _write_rows(executed: _Executed, output: Output, encode: Callable[[list[str], bool], str]) -> None:
-    """Write all rows and close the result. ``encode`` joins some rows, given whether they are the first."""
+async def _write_rows(executed: _Executed, output: Output, row_format: _RowFormat) -> None:
+    """Write all rows and close the result."""
     with closing(executed.rows) as result:
         if result.description is None:
             return
-        slice_rows, is_first = max(1, VALUES_PER_TIME_SLICE // len(result.description)), True
+        slice_rows, separator = max(1, VALUES_PER_TIME_SLICE // len(result.description)), ""
         while True:
             try:
                 await result.prefetch(1)  # one chunk at a time, whatever the size of the rows
@@ -170,9 +184,43 @@ async def _write_rows(executed: _Executed, output: Output, encode: Callable[[lis
             if not rows:
                 return
             if executed.wants_rows:
-                output.add(encode([",".join(map(_encode_value, row)) for row in rows], is_first))
-            await output.pause(len(rows) * len(result.description))
-            is_first = False
+                output.add(separator)
+                await _write_slice(rows, output, row_format)
+            work, separator = len(rows) * len(result.description), row_format.separator
+            del rows  # no quota covers a large row while the next one is awaited
+            await output.pause(work)
+
+
+async def _write_slice(rows: list[tuple[Any, ...]], output: Output, row_format: _RowFormat) -> None:
+    """Write some rows. JSON can take six times the size of a text, so long values are sent in parts."""
+    between = row_format.closing + row_format.separator + row_format.opening
+    output.add(row_format.opening)
+    if sum([len(value) for row in rows for value in row if type(value) in _SIZED_TYPES]) <= SLICE_CHARS:
+        output.add(between.join([",".join(map(_encode_value, row)) for row in rows]))
+    else:
+        for number, row in enumerate(rows):
+            output.add(between if number else "")
+            for column, value in enumerate(row):
+                output.add("," if column else "")
+                if type(value) in _SIZED_TYPES and len(value) > SLICE_CHARS:
+                    await _write_long_value(value, output)
+                else:
+                    output.add(_encode_value(value))
+                    await output.pause(1)
+    output.add(row_format.closing)
+
+
+async def _write_long_value(value: str | bytes, output: Output) -> None:
+    output.add(_encode_value(value[:0]).removesuffix('"}'))
+    for start in range(0, len(value), SLICE_CHARS):
+        part = value[start : start + SLICE_CHARS]
+        output.add(encode_basestring(part)[1:-1] if isinstance(part, str) else _encode_blob(part))
+        await output.pause(VALUES_PER_TIME_SLICE)
+    output.add('"}')
+
+
+def _encode_blob(data: bytes) -> str:
+    return binascii.b2a_base64(data, newline=False).decode().rstrip("=")  # Go's client cannot read padding
 
 
 def _encode_value(value: Any) -> str:
@@ -184,21 +232,13 @@ def _encode_value(value: Any) -> str:
     if kind is float:
         number = repr(value).replace("inf", "1e999") if math.isinf(value) else repr(value)
         return f'{{"type":"float","value":{number}}}'
-    if kind is bytes:  # Go's client cannot read padding
-        return f'{{"type":"blob","base64":"{binascii.b2a_base64(value, newline=False).decode().rstrip("=")}"}}'
+    if kind is bytes:
+        return f'{{"type":"blob","base64":"{_encode_blob(value)}"}}'
     return '{"type":"null"}'
 
 
 def _encode_columns(columns: Sequence[Sequence[Any]] | None) -> str:
     return json.dumps([{"name": column[0], "decltype": column[1]} for column in columns]) if columns else "[]"
-
-
-def _join_rows(rows: list[str], is_first: bool) -> str:
-    return f"{'' if is_first else ','}[{'],['.join(rows)}]"
-
-
-def _join_row_entries(rows: list[str], _is_first: bool) -> str:
-    return "".join([f'{{"type":"row","row":[{row}]}}\n' for row in rows])
 
 
 async def _write_result(executed: _Executed, output: Output, prefix: str) -> None:
@@ -210,7 +250,7 @@ async def _write_result(executed: _Executed, output: Output, prefix: str) -> Non
     mark = output.flush_count, len(output.parts)
     output.add(f'{prefix}{{"cols":{_encode_columns(executed.rows.description)},"rows":[')
     try:
-        await _write_rows(executed, output, _join_rows)
+        await _write_rows(executed, output, _ARRAY_ROWS)
     except HranaError as error:
         if output.flush_count != mark[0]:
             raise BodyReadError(500, error.message) from None
@@ -302,7 +342,7 @@ async def _run_sequence(session: HranaSession, script: str, output: Output, exec
 
     while part := take() if len(script) <= MAX_CACHED_SQL_CHARS else await executor.run(take):
         for sql in part:
-            await _write_rows(await _execute(session, Statement(sql, [], {}, False), output), output, _join_rows)
+            await _write_rows(await _execute(session, Statement(sql, [], {}, False), output), output, _ARRAY_ROWS)
 
 
 async def run_cursor(
@@ -323,7 +363,7 @@ async def run_cursor(
                     release()
                 columns = _encode_columns(executed.rows.description)
                 output.add(f'{{"type":"step_begin","step":{number},"cols":{columns}}}\n')
-                await _write_rows(executed, output, _join_row_entries)
+                await _write_rows(executed, output, _CURSOR_ROWS)
                 # The second spelling is that of Rust's client.
                 output.add(f'{{"type":"step_end",{executed.counters("last_insert_rowid", "last_inserted_rowid")}}}\n')
                 outcome = True

@@ -35,7 +35,9 @@ class Sql:
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.long_text_parameters: list[str | None] | None = None
+        # Only for a long text. A list would be large even for one parameter, such as ?32766.
+        self.parameter_names_by_index: dict[int, str] = {}
+        self._parameter_count: int | None = None
         if len(text) <= sqltext.MAX_CACHED_SQL_CHARS:
             self.verb, self.is_too_complex = sqltext.statement_verb(text), False
             return
@@ -46,12 +48,16 @@ class Sql:
             if not (is_slow := time.thread_time() - started_s > MAX_ANALYSIS_CPU_S):
                 break
         self.is_too_complex = is_slow or self.verb in CONTROL_VERBS or self.verb == "PRAGMA"
-        self.long_text_parameters = parameter_names(text)
+        names = parameter_names(text)
+        self.parameter_names_by_index = {index: name for index, name in enumerate(names) if name is not None}
+        self._parameter_count = len(names)
 
     @property
     def parameters(self) -> list[str | None]:
         """The name of each parameter with its prefix, or None if it has none."""
-        return parameter_names(self.text) if self.long_text_parameters is None else self.long_text_parameters
+        if self._parameter_count is None:
+            return parameter_names(self.text)
+        return list(map(self.parameter_names_by_index.get, range(self._parameter_count)))
 
 
 class Statement(NamedTuple):

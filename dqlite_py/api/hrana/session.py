@@ -8,7 +8,7 @@ from typing import Final
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import CONTROL_VERBS, Sql, Statement
-from dqlite_py.api.hrana.transport import RouteTransport
+from dqlite_py.api.hrana.transport import LARGE_MESSAGE_BYTES, RouteTransport
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
 from dqlite_py.client import admin, exceptions, statements
 from dqlite_py.client.failover import FailoverClient
@@ -30,11 +30,13 @@ TIMEOUT_S: Final = 15.0
 MAX_STORED_SQL: Final = 1000
 MAX_BUFFERED_RESULT_BYTES: Final = 256 << 10  # of a query on a snapshot; the rest is streamed
 STORED_SQL_OVERHEAD_BYTES: Final = 512
+NAMED_PARAMETER_BYTES: Final = 128
 MAX_UNSENT_SAVEPOINTS: Final = 1000  # before the first write of a transaction
 _OUT_OF_MEMORY_MESSAGE: Final = (
     "the transaction was rolled back, because it has too many savepoints or open transactions take too much memory. "
     "Roll back and retry"
 )
+_UNSENT_RESULTS_REASON: Final = "other clients have not yet read their large results"
 _OLDER_LEADER_MESSAGE: Final = "the leader runs an older version, which cannot describe statements. Finish the upgrade"
 _BEGIN_READONLY: Final = sqltext.statement_pattern(r"begin\s+(?:transaction\s+)?readonly(?:\s+transaction)?[\s;]*\Z")
 _ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
@@ -48,6 +50,8 @@ class HranaSession(DriverSession):
     ``refusal`` is set if the stream's predecessor is gone. Every statement then fails with it, and
     with ``awaits_rollback`` until the client ends the transaction that it believes to be open.
     """
+
+    unsent_results: ResultMemory  # each HTTP request sets and closes its own
 
     def __init__(
         self, database: str, transport: RouteTransport, keys: IdempotencyKeyGenerator, memory: ResultMemory
@@ -98,6 +102,7 @@ class HranaSession(DriverSession):
         """Run one statement. The caller must close the result."""
         sql = self.resolve(statement.sql)
         _require_statement(sql)
+        self.unsent_results.release_all()  # the earlier results of the request have been written
         try:
             if sql.verb in _ENDING_VERBS:
                 return await self._end(sql)
@@ -111,6 +116,16 @@ class HranaSession(DriverSession):
         finally:
             self._query_cache.clear()  # it only saves the work of a network transport
             self._charge_transaction()
+
+    async def _request(self, request: pb.TransactRequest) -> pb.Result:
+        """Charge a large result of a write transaction, or else abort the transaction before it can commit."""
+        result = await super()._request(request)
+        size_bytes = result.ByteSize()
+        if size_bytes > LARGE_MESSAGE_BYTES and not self.unsent_results.try_reserve(size_bytes):
+            assert self._transaction is not None, "a request leaves its transaction in place"
+            self._transaction.abort()
+            raise exceptions.transaction_lost_error(_UNSENT_RESULTS_REASON)
+        return result
 
     def _charge_transaction(self) -> None:
         """Charge what the driver retains for the transaction to the memory quota, or else abort the transaction."""
@@ -145,7 +160,9 @@ class HranaSession(DriverSession):
         if refusal is not None:
             if not is_rollback:
                 raise refusal.with_traceback(None)
-            self.refusal, self.awaits_rollback = None, False
+            self.awaits_rollback = False
+            if refusal.code != "BATON_REUSED":  # or the rest of a repeated request would run twice
+                self.refusal = None
         elif not self.in_transaction and self._commit_failure is None:
             action = "rollback" if is_rollback else "commit"
             raise exceptions.generic_sqlite_error(f"cannot {action} - no transaction is active")
@@ -250,7 +267,7 @@ def _can_share_request(texts: Sequence[Sql]) -> bool:
 
 
 def _stored_bytes(sql: Sql) -> int:
-    return 4 * len(sql.text) + 8 * len(sql.long_text_parameters or ()) + STORED_SQL_OVERHEAD_BYTES
+    return 4 * len(sql.text) + NAMED_PARAMETER_BYTES * len(sql.parameter_names_by_index) + STORED_SQL_OVERHEAD_BYTES
 
 
 def _require_statement(sql: Sql) -> None:

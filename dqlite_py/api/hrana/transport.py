@@ -18,9 +18,11 @@ from dqlite_py.api.routes import CallContext, Route, as_message_list
 from dqlite_py.client.transport import CallFailed, CallMetadata, CallStream, RpcMethod
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.task_owner import TaskOwner
+from dqlite_py.pb.sql_pb2 import QueryResponse
 
 MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 MESSAGE_OVERHEAD_BYTES: Final = 512
+LARGE_MESSAGE_BYTES: Final = 256 << 10  # a query's chunk exceeds it only if it has a large row
 
 
 class RouteCall:
@@ -37,6 +39,7 @@ class RouteCall:
         self._responses: asyncio.Queue[Message | None] = asyncio.Queue(1)
         self._failure: CallFailed | None = None
         self._has_ended = False
+        self._wants_next = asyncio.Event()
 
     async def serve(self, run: Callable[..., Coroutine[Any, Any, None]], request: Message | None) -> None:
         """Run the handler. ``request`` is the only request, or None if the client streams them."""
@@ -55,6 +58,10 @@ class RouteCall:
         for message in as_message_list(sent):
             self._count(message)
             await self._responses.put(message)
+            if isinstance(message, QueryResponse) and len(message.packed_rows) > LARGE_MESSAGE_BYTES:
+                # The query's memory quota covers a chunk only until this returns, and the client may be slow.
+                self._wants_next.clear()
+                await self._wants_next.wait()
 
     def _end(self) -> None:
         self._has_ended = True
@@ -69,6 +76,8 @@ class RouteCall:
 
     async def receive(self) -> Any:
         """Return the next response, or None after the last one. Raises CallFailed."""
+        if self._responses.empty():
+            self._wants_next.set()
         response = None if self._has_ended and self._responses.empty() else await self._responses.get()
         if response is None:
             self._end()  # a cursor and the transaction's next query may both be waiting
