@@ -117,7 +117,7 @@ MUTANTS: Final = (
     Mutant(
         name="revocations-go-unnoticed",
         within="AuthCache._install",
-        old="observe(state)",
+        old="self._notify_observers()",
         new="pass",
         slip="a permission is checked when an operation begins",
         breaks="auth: a revoked right ends running operations",
