@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 
 from jepsen.client import Login
-from jepsen.noisy import floods, phases
+from jepsen.noisy import floods, phases, sessions
 from jepsen.noisy.accounts import GUEST, PASSWORD, READER, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.child import messages, respond
 from jepsen.noisy.pressure import UNDELIVERED
@@ -74,12 +74,14 @@ def statement_senders(phase: str, addresses: Sequence[str], random: Random) -> I
 
 
 def senders(phase: str, addresses: Sequence[str], random: Random) -> list[tuple[str, Send]]:
-    """Return the named senders of a flood, or else those of a phase's statements."""
+    """Return the named senders of a flood or of sessions, or else those of a phase's statements."""
     if phase == phases.CONNECTIONS:
         members = len(addresses)
         return [each for host in addresses for each in floods.connection_floods(host, members)]
     if phase == phases.LOGINS:
         return [each for address in addresses for each in floods.login_floods(address)]
+    if phase in phases.SESSION_PHASES:
+        return [each for address in addresses for each in sessions.session_senders(phase, address)]
     return list(statement_senders(phase, addresses, random))
 
 

@@ -15,6 +15,25 @@ LOGINS = "logins"
 FILL_BY_INSERTS = "fill-by-inserts"
 FILL_BY_PROGRAM = "fill-by-program"
 
+OPEN_SNAPSHOTS = "open-snapshots"
+LOCK_WAITERS = "lock-waiters"
+PIPELINED = "pipelined-transactions"
+HUGE_TEMPORARY_TABLES = "huge-temporary-tables"
+MANY_TEMPORARY_TABLES = "many-temporary-tables"
+STALLED_CALLBACKS = "stalled-callbacks"
+IDLE_STREAMS = "idle-streams"
+SESSION_PHASES = (
+    OPEN_SNAPSHOTS,
+    LOCK_WAITERS,
+    PIPELINED,
+    HUGE_TEMPORARY_TABLES,
+    MANY_TEMPORARY_TABLES,
+    STALLED_CALLBACKS,
+    IDLE_STREAMS,
+)
+"""The phases of ``sessions``. They are not part of ``together``, whose full disks would prevent their work."""
+SESSION_USER = WRITERS[0]
+
 DRIVER, GRPC, HTTP = "driver", "grpc", "http"
 TABLE = "junk"
 SCHEMA = f"CREATE TABLE IF NOT EXISTS {TABLE} (body)"
@@ -56,7 +75,7 @@ def _insert(rows: int | None, row_bytes: int) -> str:
     return f"{counter(rows)} INSERT INTO {TABLE} SELECT randomblob({row_bytes}) FROM c"
 
 
-def _overwrite(rows: int) -> str:
+def overwrite(rows: int) -> str:
     """Return a write of 100 kB rows that can be repeated without filling the disk."""
     return f"{counter(rows)} REPLACE INTO {TABLE} (rowid, body) SELECT i, randomblob(100000) FROM c"
 
@@ -120,8 +139,8 @@ ATTACKS: dict[str, Sequence[Attack]] = {
         ),
     ],
     "huge-transactions": [
-        Attack("write 60 MB", _overwrite(600), WRITERS, writes="bulk", must_succeed=True),
-        Attack("write 12 MB with RETURNING", f"{_overwrite(120)} RETURNING body", WRITERS, writes="returning"),
+        Attack("write 60 MB", overwrite(600), WRITERS, writes="bulk", must_succeed=True),
+        Attack("write 12 MB with RETURNING", f"{overwrite(120)} RETURNING body", WRITERS, writes="returning"),
     ],
     "unread-results": [
         Attack(
@@ -134,7 +153,7 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     FILL_BY_INSERTS: [_FILL],
     FILL_BY_PROGRAM: [_FILL],
 }
-PHASES = (*ATTACKS, TOGETHER)
+PHASES = (*ATTACKS, *SESSION_PHASES, TOGETHER)
 
 
 def parts(phase: str) -> list[str]:
@@ -144,11 +163,13 @@ def parts(phase: str) -> list[str]:
 
 def attacks(phase: str) -> list[Attack]:
     """Return the statements of a phase."""
-    return list({attack.name: attack for part in parts(phase) for attack in ATTACKS[part]}.values())
+    return list({attack.name: attack for part in parts(phase) for attack in ATTACKS.get(part, ())}.values())
 
 
 def written_databases(phase: str) -> dict[str, str]:
     """Return the databases that a phase writes, each with its user."""
+    if phase in SESSION_PHASES:
+        return {f"{SESSION_USER}-{phase}": SESSION_USER}
     writing = [attack for attack in attacks(phase) if attack.writes]
     return {attack.database_of(user): user for attack in writing for user in attack.users}
 

@@ -23,6 +23,31 @@ INVALID = re.compile(r"syntax error|no such (table|column|function|database)|bin
 """Errors that mean that the attack itself is wrong."""
 DENIED = re.compile(r"permission denied|auth token|authentication failed|HTTP 40[13]")
 UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect|Connection timed out")
+SESSION_EVIDENCE = {
+    phases.OPEN_SNAPSHOTS: [
+        ("open snapshots", OK, 100),
+        ("overwrite 40 MB", OK, 3),
+        ("read a snapshot until it is lost", "TransactionLost", 1),
+    ],
+    phases.LOCK_WAITERS: [("wait for the lock and hold it", OK, 4), ("wait with a write", OK, 50)],
+    phases.PIPELINED: [("commit 1 kB", OK, 300), ("commit 1 MB", OK, 10)],
+    phases.HUGE_TEMPORARY_TABLES: [
+        ("add 20 MB to a temporary table", OK, 5),
+        ("add 20 MB to a temporary table", "OperationalError: .*(full|space)", 1),
+    ],
+    phases.MANY_TEMPORARY_TABLES: [
+        ("hold temporary tables", "OperationalError: .*too much memory", 1),
+        ("roll back a temporary table", OK, 1),
+    ],
+    phases.STALLED_CALLBACKS: [("stall in a query", OK, 6), ("stall in a write", OK, 1)],
+    phases.IDLE_STREAMS: [
+        ("streams with stored SQL", OK, 1000),
+        ("streams with 500 kB of stored SQL", "SQL_STORE_TOO_MANY|HTTP 429", 1),
+        ("streams with 500 kB of stored SQL", OK, 20),
+        ("streams with a read transaction", OK, 20),
+    ],
+}
+"""For each phase: a sender, a pattern for the start of an outcome, and how often that must occur."""
 
 Tally = Mapping[str, Any]
 
@@ -37,6 +62,7 @@ def missing_pressure(phase: str, tallies: Mapping[str, Tally], min_free_bytes: l
     ]
     if phase in FINITE_PHASES:
         missing += _unfinished(phase, tallies)
+    missing += _too_few_outcomes(phase, tallies)
     parts = phases.parts(phase)
     if phases.CONNECTIONS in parts:
         missing += _too_few_connections(tallies)
@@ -73,6 +99,13 @@ def _unfinished(phase: str, tallies: Mapping[str, Tally]) -> Iterator[str]:
             yield f"{attack.name}: no request has succeeded"
         elif not outcomes:
             yield f"{attack.name}: no request has succeeded or been refused"
+
+
+def _too_few_outcomes(phase: str, tallies: Mapping[str, Tally]) -> Iterator[str]:
+    for name, pattern, minimum in SESSION_EVIDENCE.get(phase, ()):
+        count = sum(count for text, count in tallies[name]["outcomes"].items() if re.match(pattern, text))
+        if count < minimum:
+            yield f"{name}: only {count} of {minimum} outcomes were '{pattern}'"
 
 
 def _too_few_connections(tallies: Mapping[str, Tally]) -> Iterator[str]:

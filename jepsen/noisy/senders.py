@@ -111,7 +111,7 @@ def http_call(address: str, path: str, body: bytes | None, headers: dict[str, st
     text = tail.decode(errors="replace")
     if response.status != 200:
         return f"HTTP {response.status}: {text.strip()}"
-    failure = re.search(r'"error":\s*"((?:[^"\\]|\\.)*)', text)
+    failure = re.search(r'"error":\s*(?:\{\s*"message":\s*)?"((?:[^"\\]|\\.)*)', text)  # rqlite's or Hrana's
     return failure[1] if failure else OK
 
 

@@ -142,6 +142,12 @@ def test_a_phase_without_pressure_leaves_the_run_undecided(
     assert verdict == (True if is_exerted else "unknown")
 
 
+@pytest.mark.parametrize(("commits", "is_exerted"), [({"ok": 300}, True), ({"ok": 9, "OperationalError": 300}, False)])
+def test_a_session_phase_needs_its_outcomes(commits: dict[str, int], is_exerted: bool) -> None:
+    tallies = {"commit 1 kB": {"outcomes": commits}, "commit 1 MB": {"outcomes": {"ok": 10}}}
+    assert (not missing_pressure(phases.PIPELINED, tallies, [700 * MB] * 3, 800 * MB)) == is_exerted
+
+
 def test_the_seed_orders_the_phases_and_together_comes_last() -> None:
     first, second = phases.schedule((), 1), phases.schedule((), 2)
     assert first == phases.schedule((), 1) != second
