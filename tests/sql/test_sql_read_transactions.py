@@ -15,8 +15,9 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission
 from dqlite_py.sql.read_transactions import ReadTransaction
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import isolate, leader_of, others_than
+from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than
 from tests.kit.sql_cluster import NAME, execute, plain, query, statement
+from tests.replica.test_replica_repair import damage
 from tests.sql.test_sql_streams import collect_responses, play_sql
 
 COUNT = "SELECT count(*) FROM t"
@@ -69,6 +70,39 @@ def test_a_snapshot_is_lost_when_a_raft_snapshot_replaces_the_database(tmp_path:
             assert (await query(follower, COUNT))[0] == [150]
             with pytest.raises(errors.SnapshotLost):
                 await read(transaction)
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("found_by", ["the snapshot", "another query"])
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_repair_ends_an_open_snapshot_instead_of_changing_it(tmp_path: Path, found_by: str, leads: bool) -> None:
+    total = "SELECT count(*), sum(length(b || '')) FROM t"
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        victim = leader if leads else others_than(cluster, leader)[0]
+        await execute(leader, "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
+        await cluster.settle()
+        await victim.replica.checkpoint()
+        await victim.crash()  # so that no cache holds the page
+        damage(victim, NAME)
+        await victim.start()
+        await cluster.settle()
+        if leads and cluster.leader is not victim:
+            await leader_of(cluster).replica.transfer_leadership(victim.number)
+        with begin(victim) as transaction:
+            assert (await read(transaction, "SELECT count(*) FROM sqlite_schema"))[0] == [1]
+            await execute(leader_of(cluster), "CREATE TABLE later(a)")
+            assert victim.parts.counters.repaired_databases == 0
+            if found_by == "another query":
+                assert (await query(victim, total))[0] == [(1, 12000)]
+            with pytest.raises(errors.SnapshotLost):
+                await read(transaction, total)
+            assert victim.parts.counters.repaired_databases == 1
+        with begin(victim) as transaction:
+            assert (await read(transaction, total))[0] == [(1, 12000)]
+        await assert_identical(cluster)
 
     play_sql(tmp_path, scene)
 
