@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.versions import index_of
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, tables_overlap
 
 
@@ -47,7 +48,7 @@ class TableWriteHistory:
         ``pending`` holds the tables that earlier requests of the current batch have written.
         """
         for read in reads:
-            names, read_index = decode_tables_read(read), read.version // 2
+            names, read_index = decode_tables_read(read), index_of(read.version)
             if tables_overlap(names, pending) or self._all_tables_index > read_index:
                 return False
             if names is None:

@@ -20,6 +20,7 @@ from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.sql import idempotency_table
 from dqlite_py.sql.idempotency_table import IdempotencyTable, SqliteConnection
+from dqlite_py.sql.versions import index_of
 from dqlite_py.sqlite.schema_errors import MissingTableError
 
 RETAINED_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
@@ -79,7 +80,7 @@ def find_record(
             raise InvalidKey
         if stored_key < key:
             # An earlier release may have added this row after a higher one, which has expired.
-            if name is None and int(version) // 2 < _load_table(session).min_valid_index:
+            if name is None and index_of(int(version)) < _load_table(session).min_valid_index:
                 raise KeyForgotten
             return None
         if stored_key > key:  # the client has gone on to a later request
@@ -89,7 +90,7 @@ def find_record(
         if stored != expected_fingerprint:
             raise InvalidKey
         return entry, response
-    if int(version) // 2 < _load_table(session).eviction_horizon_index(sequenced, user):
+    if index_of(int(version)) < _load_table(session).eviction_horizon_index(sequenced, user):
         raise KeyForgotten
     return None
 

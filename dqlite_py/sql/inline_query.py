@@ -30,6 +30,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.user.statements import DEFAULT_CONNECTION_STATE, run_direct_query
 from dqlite_py.sqlite.user.table_access import TableSet
 
@@ -152,7 +153,7 @@ class InlineQueryRunner:
         if result is None:
             return None
         (head, rows), newest = result
-        rest: bytes = pb.QueryResponse(version=2 * newest, packed_rows=rows).SerializeToString()
+        rest: bytes = pb.QueryResponse(version=version_at(newest), packed_rows=rows).SerializeToString()
         return head + rest
 
     def _run_now(self, request: pb.QueryRequest, began_s: float) -> tuple[tuple[bytes, bytes], int] | None:
@@ -238,7 +239,7 @@ class InlineQueryRunner:
             return
         (head, rows), newest = result
         response = pb.QueryResponse.FromString(head)
-        response.packed_rows, response.version = rows, 2 * newest
+        response.packed_rows, response.version = rows, version_at(newest)
         if barrier is None:
             _resolve(promise, response)
             return

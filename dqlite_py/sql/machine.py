@@ -20,6 +20,7 @@ from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
 from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import change_log
@@ -214,7 +215,7 @@ class SqlMachine:
         It is twice the index of the last log entry that changed the database, plus 1 if an earlier
         request of the current batch has written.
         """
-        return 2 * self._last_index + self._written[0]
+        return version_at(self._last_index) + self._written[0]
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
         """Raise StatementError if data that the client has read has been written since."""
@@ -223,7 +224,7 @@ class SqlMachine:
             holds = self.write_history.are_reads_current(command.reads, tables)
         else:
             version = command.expected_version
-            holds = not version or (version == 2 * self._last_index and not written)
+            holds = not version or (version == version_at(self._last_index) and not written)
         if not holds:
             raise whole_request_error(
                 SQLITE_BUSY_SNAPSHOT,
@@ -306,13 +307,13 @@ class SqlMachine:
         if self._is_first_batch:
             self._is_first_batch = False
             self.write_history.reset(index)
-        version = 2 * index
+        version = version_at(index)
         for outcome in reversed(results):
             if isinstance(outcome, SqlOutcome):
-                seen = 2 * outcome.original_index + 1 if outcome.original_index else version
+                seen = version_at(outcome.original_index) + 1 if outcome.original_index else version
                 outcome.response.version = seen
                 if own and outcome.may_have_written:
-                    version = 2 * index - 1
+                    version = version_at(index) - 1
                     self.write_history.record_write(index, outcome.tables)
 
     def before_apply(self, note: bytes) -> None:

@@ -23,6 +23,7 @@ from dqlite_py.sql.callbacks import CallingStatement
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.limits import SqlTimeLimits
 from dqlite_py.sql.result_stream import ResultStream
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.sqlite.readers import current_cancellation
 from dqlite_py.sqlite.user.statements import StatementError
@@ -140,7 +141,7 @@ class ReadTransaction:
             snapshot, index = await self._databases.open_read_snapshot(request.database, tenant, memory)
             resources.callback(snapshot.close)
             self._resources = resources.pop_all()
-        self._snapshot, self._database, self._version = snapshot, request.database, 2 * index
+        self._snapshot, self._database, self._version = snapshot, request.database, version_at(index)
         return snapshot
 
     def close(self) -> None:

@@ -31,6 +31,7 @@ from dqlite_py.sql import values
 from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG, Row, StatementError, StatementRunner
 from dqlite_py.sqlite.user.table_access import TableSet
 from dqlite_py.system import time_slices
@@ -300,10 +301,10 @@ class ResultStream:
         await self._progress.wait()
         flow = self._flow
         if flow is not None and flow.has_sent_rows:
-            self.version = 2 * flow.last_write_index
+            self.version = version_at(flow.last_write_index)
             return
         try:
-            self.version = 2 * self._query.result()
+            self.version = version_at(self._query.result())
         except ReadOvertaken:
             self._restart()
             self._error = QUERY_STARVED_ERROR

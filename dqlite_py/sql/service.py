@@ -49,6 +49,7 @@ from dqlite_py.sql.temporary_tables import TemporaryTables
 from dqlite_py.sql.transaction_proxy import TransactionProxy
 from dqlite_py.sql.transactions import LeaderTransactions
 from dqlite_py.sql.vacuum import SubmitCommand, is_vacuum, vacuum_in_steps
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import Postponed, WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
 from dqlite_py.sqlite.user import change_log
@@ -389,7 +390,7 @@ class SqlService:
         response, is_short = outcome
         if not (auth_cache.is_auth_disabled and before is auth_cache.state):
             require_query_permission(await auth_cache.committed_state(), caller, request)
-        response.version = 2 * newest
+        response.version = version_at(newest)
         if is_short:
             self._inline.record_query_as_fast(request)
         return response
@@ -400,7 +401,7 @@ class SqlService:
 
         Return 0 if the database does not exist.
         """
-        return 2 * max(0, self._replica.databases.last_write_index(name))
+        return version_at(max(0, self._replica.databases.last_write_index(name)))
 
     async def _wait_for_consistency(self, request: pb.QueryRequest) -> None:
         if request.consistency == pb.LINEARIZABLE:
@@ -465,7 +466,7 @@ class SqlService:
             response, newest = await databases.read(request.database, query)
         if response is None:
             raise errors.NotLeader  # a leader with another SQLite version has taken over
-        response.version = 2 * newest
+        response.version = version_at(newest)
         encoded: bytes = response.SerializeToString()
         return encoded
 
@@ -540,6 +541,6 @@ class SqlService:
                     name=status.name,
                     size_bytes=status.size_bytes,
                     quota_bytes=status.quota_bytes,
-                    version=2 * status.last_write_index,
+                    version=version_at(status.last_write_index),
                 )
         return response
