@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import socket
 import struct
+import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 RESPONSES = {
@@ -29,6 +30,9 @@ class Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers["content-length"]))
         print(self.path, flush=True)
         fault = self.path.split("/")[1]
+        if fault == "hang":
+            self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            threading.Event().wait()
         self.wfile.write(RESPONSES[fault])
         self.close_connection = fault != "ok"
         if fault == "reset":

@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -97,6 +98,34 @@ def test_haproxy_tries_another_member_if_it_cannot_connect(machines: Machines, f
     paths = [f"/ok/{number}" for number in range(9)]
     assert post(machines, paths) == ["200"] * len(paths)
     assert received(machines) == Counter(paths)
+
+
+def test_haproxy_fails_a_request_whose_member_loses_power(machines: Machines) -> None:
+    start_faulty_members(machines, CONFIG.read_text())
+    with ThreadPoolExecutor(1) as pool:
+        statuses = pool.submit(post, machines, ["/hang"])  # it gives up before `timeout server`
+        eventually(lambda: received(machines), "the request")
+        (member,) = (machine for machine in machines.all[:3] if "/hang" in (machine.folder / "log").read_text())
+        assert member.run("ip address flush dev eth0").returncode == 0
+        assert statuses.result() in (["502"], ["504"])
+    assert received(machines) == {"/hang": 1}
+
+
+def test_a_client_that_gives_up_behind_haproxy_does_not_take_the_write_lock(machines: Machines) -> None:
+    deployment = Deployment(machines, secure=False)
+    deployment.start()
+
+    def send(baton: str | None, sql: str, *options: str) -> str:
+        statements = ("PRAGMA busy_timeout = 5000", sql)  # half of the idle timeout of a transaction
+        requests = [{"type": "execute", "stmt": {"sql": text}} for text in statements]
+        return deployment.get(
+            "/hrana/app/v2/pipeline", "-d", json.dumps({"baton": baton, "requests": requests}), *options
+        )
+
+    baton = json.loads(send(None, "BEGIN IMMEDIATE"))["baton"]
+    assert send(None, "BEGIN IMMEDIATE", "--max-time", "1") == ""
+    for response in (send(baton, "COMMIT"), send(None, "CREATE TABLE t (n)")):
+        assert [result["type"] for result in json.loads(response)["results"]] == ["ok", "ok"], response
 
 
 def test_haproxy_avoids_a_member_without_a_quorum(machines: Machines) -> None:
