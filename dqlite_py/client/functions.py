@@ -40,9 +40,6 @@ _VERBS_WITHOUT_EXPRESSIONS: Final = frozenset(
 _SAVEPOINT_OPERATIONS: Final = {"SAVEPOINT": "BEGIN", "RELEASE": "RELEASE", "ROLLBACK TO": "ROLLBACK"}
 _USES_ALL_TABLES: Final = frozenset(("reindex", "analyze", "integrity_check", "quick_check", "foreign_key_check"))
 _SQLITE_INNOCUOUS: Final = 0x200000  # servers allow only such functions in a schema
-_SERVER_FUNCTIONS: Final = (
-    f"SELECT name, max(builtin OR flags & {_SQLITE_INNOCUOUS}) FROM pragma_function_list GROUP BY name"  # noqa: S608
-)
 _SCHEMA: Final = "SELECT type, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL"
 # SQLite's errors for a function or collation that a statement needs. The last two name none.
 _UNKNOWN_NAME: Final = re.compile(
@@ -230,9 +227,12 @@ class ConnectionFunctions:
 
     async def _load_built_ins(self) -> dict[Callee, bool]:
         if self._built_ins is None:
-            functions = await self._query(_SERVER_FUNCTIONS, "local")
-            self._built_ins = dict.fromkeys(BUILT_IN_COLLATIONS, True)
-            self._built_ins |= {Callee("function", name): bool(is_allowed) for name, is_allowed in functions}
+            built_ins = dict.fromkeys(BUILT_IN_COLLATIONS, True)
+            # Not the table pragma_function_list, which a user's table or view can shadow.
+            for name, is_built_in, _, _, _, flags in await self._query("PRAGMA function_list", "local"):
+                callee = Callee("function", name)
+                built_ins[callee] = built_ins.get(callee, False) or bool(is_built_in or flags & _SQLITE_INNOCUOUS)
+            self._built_ins = built_ins
         return self._built_ins
 
     async def _replaced_built_ins(self, sql: str) -> dict[Callee, bool]:

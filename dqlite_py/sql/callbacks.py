@@ -147,12 +147,12 @@ class CallingStatement(Generic[T]):
                 return None  # SQLite is only releasing the aggregate
             raise CallFailed(FAILED_MESSAGE)
         registration = self._registrations[function]
+        # Check before encoding too, which takes several times as much memory.
+        self._require_small(registration, sum(len(value) for value in arguments if isinstance(value, str | bytes)))
         call = pb.FunctionCall(function=function, method=pb.FunctionCall.Method.ValueType(method), instance=instance)
         values.encode_row_into(call.arguments, tuple(arguments))
         encoded = call.SerializeToString()
-        if len(encoded) > MAX_ARGUMENT_BYTES:
-            self._has_failed = True
-            raise ArgumentsTooLarge(f"the arguments of {registration.name} exceed {MAX_ARGUMENT_BYTES >> 20} MiB")
+        self._require_small(registration, len(encoded))
         if encoded in self._cache:
             return self._cache[encoded]
         self._unsent.calls.append(call)
@@ -167,6 +167,11 @@ class CallingStatement(Generic[T]):
             if self._cached_bytes <= _MAX_CACHED_BYTES:
                 self._cache[encoded] = value
         return value
+
+    def _require_small(self, registration: Registration, argument_bytes: int) -> None:
+        if argument_bytes > MAX_ARGUMENT_BYTES:
+            self._has_failed = True
+            raise ArgumentsTooLarge(f"the arguments of {registration.name} exceed {MAX_ARGUMENT_BYTES >> 20} MiB")
 
     def _exchange(self, name: str) -> pb.FunctionResult:
         """Send the unsent calls, and return the result of the last one. Raises CallFailed or CallInterrupted."""

@@ -283,10 +283,11 @@ class LeaderTransactions:
         newest, known = writer.database.last_write_index, None
         temporaries = TransactionTemporaries(self._temporary_tables, writer, tenant, user, begin.temporary_id)
         try:
-            if begin.temporary_id:
-                await temporaries.resume(begin.temporary_copy)
             if begin.idempotency_key:
                 known = await _find_record(writer, begin.idempotency_key, user)
+            # Only now, because a client's functions can make its own connection report a malformed schema.
+            if begin.temporary_id and known is None:
+                await temporaries.resume(begin.temporary_copy)
             grant.raise_if_revoked()
             if transaction_id not in self._queued:
                 raise TransactionEnded  # the client aborted while the transaction was queued

@@ -23,7 +23,6 @@ _VERSION: Final = re.compile(r"[\w.+-]{1,40}", re.ASCII)
 _FUNCTIONS: Final = "SELECT lower(name), narg, builtin FROM pragma_function_list"
 _COLLATIONS: Final = "SELECT lower(name) FROM pragma_collation_list"
 _MAX_CACHED_DEFINITIONS: Final = 256
-_MODULES: Final = "SELECT lower(name) FROM pragma_module_list WHERE name NOT GLOB 'pragma_*'"
 
 
 class Extension(NamedTuple):
@@ -101,7 +100,9 @@ def extensions_of(connection: apsw.Connection) -> Extensions:
 
 def module_names(connection: apsw.Connection) -> set[str]:
     """Return the virtual table modules that a connection has, in lower case."""
-    return {str(name) for (name,) in connection.execute(_MODULES)}
+    # Not the table pragma_module_list, which a user's table or view can shadow.
+    names = (sqltext.fold_case(str(name)) for (name,) in connection.execute("PRAGMA module_list"))
+    return {name for name in names if not name.startswith("pragma_")}
 
 
 def _load(connection: apsw.Connection, path: str) -> None:

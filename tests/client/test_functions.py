@@ -221,6 +221,38 @@ def test_a_definition_cannot_use_a_replaced_function(connection: Any) -> None:
     assert connection.execute("SELECT * FROM v").fetchall() == [("1",)]
 
 
+@pytest.mark.parametrize(("name", "table"), [("affinity", "t"), ("lower", "temporary_t")])
+def test_internal_functions_and_temporary_definitions_are_no_exception(connection: Any, name: str, table: str) -> None:
+    connection.create_function(name, 2, max, deterministic=True)
+    connection.execute("CREATE TEMP TABLE temporary_t(a)")  # from now on, each statement here has callbacks
+    connection.execute("BEGIN IMMEDIATE")
+    connection.execute("SELECT * FROM temporary_t")
+    with pytest.raises(sqlite3.OperationalError, match="another name"):
+        connection.execute(f"CREATE INDEX i ON {table}({name}(a, 1))")
+
+
+def test_a_function_that_no_longer_fits_the_schema_fails_only_its_connection(connection: Any, url: str) -> None:  # noqa: F811
+    connection.create_function("f", 2, max)
+    connection.execute("CREATE TEMP TABLE u AS SELECT f(1, 2)")
+    with closing(dqlite_py.connect(url, autocommit=True)) as other:
+        other.create_function("f", 1, abs, deterministic=True)
+        other.execute("CREATE INDEX i ON t(f(a))")
+        with pytest.raises(sqlite3.DatabaseError, match="malformed database schema"):
+            connection.execute("INSERT INTO t SELECT * FROM u")
+        connection.rollback()
+        other.execute("INSERT INTO t VALUES (1)")
+    connection.create_function("f", 2, None)
+    assert connection.execute("SELECT * FROM u").fetchall() == [(2,)]
+
+
+def test_a_table_cannot_shadow_the_list_of_functions_or_modules(connection: Any) -> None:
+    connection.executescript("""
+        CREATE TABLE pragma_function_list(a); CREATE TABLE pragma_module_list(a); CREATE VIRTUAL TABLE v USING fts5(a)
+    """)
+    connection.create_function("lower", 1, len)
+    assert connection.execute("SELECT lower('AB')").fetchall() == [(2,)]
+
+
 def test_the_servers_own_statements_do_not_call_a_replacement(connection: Any) -> None:
     calls: list[Any] = []
     connection.execute("PRAGMA change_log = ON")
@@ -320,6 +352,45 @@ def test_the_authorizer_decides_as_in_sqlite3(connect: Opener) -> None:  # noqa:
         real.set_authorizer(authorize)
         with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
             real.executescript("INSERT INTO t VALUES (7, 8, 9); DELETE FROM t")
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DROP TABLE t",
+        *(
+            pytest.param(sql, marks=pytest.mark.long)
+            for sql in (
+                "CREATE TABLE u(a UNIQUE, b INTEGER PRIMARY KEY AUTOINCREMENT)", "CREATE INDEX j ON t(abs(a)) WHERE b",
+                "DROP INDEX i", "DROP TRIGGER g", "ALTER TABLE t RENAME TO u", "ALTER TABLE t RENAME a TO c",
+                "ALTER TABLE t ADD c", "ALTER TABLE t DROP b", "ANALYZE", "REINDEX",
+                "CREATE VIRTUAL TABLE v USING fts5(a)",
+            )
+        ),
+    ],
+)  # fmt: skip
+def test_no_ignored_operation_damages_the_schema(connection: Any, url: str, sql: str) -> None:  # noqa: F811
+    connection.executescript("""
+        ALTER TABLE t ADD b; CREATE INDEX i ON t(a); CREATE TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; END;
+        INSERT INTO t VALUES (1, 2); CREATE TABLE last(a)
+    """)
+    operations: dict[Any, None] = {}
+    original = connection.serialize()
+
+    def run(authorizer: Any) -> None:
+        connection.set_authorizer(authorizer)
+        with suppress(sqlite3.OperationalError):
+            connection.execute(sql)
+        connection.set_authorizer(None)
+
+    run(lambda *operation: operations.setdefault(operation[:3]) or sqlite3.SQLITE_OK)
+    assert operations
+    with closing(sqlite3.connect(":memory:")) as source, closing(dqlite_py.connect(url)) as other:
+        source.deserialize(original)
+        connection.restore(source)
+        for ignored in operations:
+            run(lambda *operation, ignored=ignored: sqlite3.SQLITE_IGNORE * (operation[:3] == ignored))
+            assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)], ignored
 
 
 def test_limits_apply_only_to_the_statements_of_their_connection(connection: Any, url: str) -> None:  # noqa: F811

@@ -68,6 +68,11 @@ def test_a_vector_table_survives_backup_restore_and_dump_and_stays_out_of_the_fe
         assert connection.execute(NEAREST).fetchall() == EXPECTED
         connection.execute("CREATE TEMP TABLE wanted AS SELECT 7 AS id")  # this needs another writer connection
         assert connection.execute("SELECT note FROM wanted JOIN v ON v.rowid = id").fetchall() == [("near",)]
+        connection.executescript("CREATE TEMP TABLE v_chunks(a); INSERT INTO v_chunks VALUES(1); DROP TABLE v_chunks")
+        connection.set_authorizer(lambda _, table, *__: sqlite3.SQLITE_IGNORE * (table == "v_rowids"))
+        with pytest.raises(sqlite3.DatabaseError):
+            connection.execute("DELETE FROM v WHERE rowid = 7")
+        connection.set_authorizer(None)
         with pytest.raises(dqlite_py.DatabaseError, match="vec0"):
             connection.execute("CREATE VIRTUAL TABLE temp.w USING vec0(e float[2])")
         with pytest.raises(dqlite_py.DatabaseError, match="may not be modified"):

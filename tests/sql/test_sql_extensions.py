@@ -213,9 +213,32 @@ def test_users_can_neither_load_code_nor_change_shadow_tables(tmp_path: Path) ->
         blob = pb.TransactRequest.WriteBlob(table="v_vector_chunks00", column="vectors", rowid=1, data=b"x")
         assert "shadow table" in (await transaction.ask(write_blob=blob)).error.message
         await transaction.give_up()
+        assert "cannot rename" in await write_error(leader, "ALTER TABLE v RENAME TO w")
         assert await query_error(leader, "SELECT vec_version()", "etcd") == "no such function: vec_version"
         assert await write_error(leader, "DROP TABLE v") == ""
         assert (await query(leader, "SELECT name FROM sqlite_schema WHERE name LIKE 'v%'"))[0] == ["v_own"]
+
+    play(tmp_path, scene)
+
+
+async def error_with_function(member: Any, sql: str, function: pb.Function) -> str:
+    """Run a statement that does not call the client's ``function``, and return its error."""
+    transaction = SimTransaction(member)
+    await transaction.begin()
+    callbacks = pb.Callbacks(functions=[function])
+    response = await transaction.ask(execute_with_callbacks={"statement": statement(sql), "callbacks": callbacks})
+    await transaction.give_up()
+    return str(response.error.message)
+
+
+def test_a_definition_cannot_use_a_clients_function_while_the_leader_lacks_an_extension(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        lacking = cluster.members[0]
+        await restart_with(cluster, lacking)
+        await lead(cluster, lacking)
+        function = pb.Function(name="vec_length", argument_count=2, deterministic=True)
+        sql = "CREATE TABLE t(a CHECK(vec_length(a, 1)))"
+        assert "leader lacks" in await error_with_function(lacking, sql, function)
 
     play(tmp_path, scene)
 

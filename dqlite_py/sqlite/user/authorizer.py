@@ -197,7 +197,7 @@ _ROWIDS: Final = frozenset(("rowid", "_rowid_", "oid"))
 class ClientHooks(Protocol):
     """The callbacks and limits that a client has installed on a connection. See ``client_functions``."""
 
-    def authorize(self, *arguments: int | str | None) -> int:
+    def authorize(self, operation: int, first: str | None, *details: str | None) -> int:
         """Return the client's verdict on an operation that the server allows."""
 
     def lower_limits(self) -> None:
@@ -365,7 +365,7 @@ class Authorizer:
             return apsw.SQLITE_OK
         self.call_count += 1
         refusal = self._denial(operation, first or "", second or "", database)
-        if self.extensions.protected and not refusal:
+        if self.extensions.protected and not refusal and not _is_on_temporary_table(operation, first, database):
             refusal = self.extensions.shadow_denial(operation, first or "", second or "", self.sql, source)
         if refusal:
             self.denial_reason = refusal
@@ -412,7 +412,7 @@ class Authorizer:
             return f"the virtual table module {second} is not supported on a replicated database"
         if operation in _DEFINITIONS and (name := self._new_name(operation, first)) in RESERVED_TABLE_NAMES:
             return f"the name {name} is reserved for the server"
-        if operation in _TEMPORARY or (first if operation == apsw.SQLITE_ALTER_TABLE else database) == "temp":
+        if operation in _TEMPORARY or _schema_of(operation, first, database) == "temp":
             return self._temporary_denial(operation, first)
         return ""
 
@@ -444,6 +444,16 @@ def schema_hash(connection: object) -> int:
     """Return a hash of the schema that ``connection`` sees, for use as a cache key."""
     assert isinstance(connection, apsw.Connection)
     return Authorizer.for_connection(connection).schema_hash()
+
+
+def _schema_of(operation: int, first: str | None, database: str | None) -> str | None:
+    """Return the schema to which the arguments of an authorizer call refer."""
+    return first if operation == apsw.SQLITE_ALTER_TABLE else database
+
+
+def _is_on_temporary_table(operation: int, first: str | None, database: str | None) -> bool:
+    # A temporary trigger may belong to a table of the main schema.
+    return operation != apsw.SQLITE_CREATE_TEMP_TRIGGER and _schema_of(operation, first, database) == "temp"
 
 
 def _pragma_denial(name: str, argument: str) -> str:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from enum import IntEnum
-from functools import partial
+from functools import lru_cache, partial
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -26,6 +26,7 @@ from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.user import bounded_functions
 from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
 from dqlite_py.sqlite.user.statements import StatementError
+from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.vfs.checksums import DamagedPageError
 
 MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install
@@ -38,8 +39,9 @@ LIMITS: Final = (
     apsw.SQLITE_LIMIT_VARIABLE_NUMBER, apsw.SQLITE_LIMIT_TRIGGER_DEPTH,
 )  # fmt: skip
 _UNGUARDED: Final = nullcontext()
-_SERVER_FUNCTIONS: Final = "SELECT name, narg, builtin FROM pragma_function_list"
-_DEFINITIONS: Final = "SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL"
+_DEFINITIONS: Final = "SELECT CAST(sql AS BLOB) FROM {} WHERE type IN ('table', 'index') AND sql NOT NULL"
+_SCHEMA_TABLES: Final = ("sqlite_master", "sqlite_temp_master")
+_CANNOT_IGNORE: Final = "the authorizer returned SQLITE_IGNORE for a part of {}: return SQLITE_OK or SQLITE_DENY"
 
 
 class Kind(IntEnum):
@@ -106,14 +108,17 @@ class ClientFunctions:
         self._authorizer = Authorizer.for_connection(connection)
         self._server_callees = set(callees.BUILT_IN_COLLATIONS)
         self._server_argument_counts: dict[str, set[int]] = {}  # of functions that are not SQLite's own
-        for name, argument_count, is_built_in in connection.execute(_SERVER_FUNCTIONS):
+        # Not the table pragma_function_list, which a user's table or view can shadow.
+        for name, is_built_in, _, _, argument_count, _ in connection.execute("PRAGMA function_list"):
             self._server_callees.add(Callee("function", sqltext.fold_case(str(name))))
             if not is_built_in:
                 self._server_argument_counts.setdefault(sqltext.fold_case(str(name)), set()).add(argument_count)
         self._indexes: dict[Registration, int] = {}  # the installed registrations, with their positions
         self._installations = 0
         self._replaced: set[Callee] = set()  # every built-in that was ever replaced here
-        self._replaced_uses: Counter[Callee] = Counter()  # in definitions, before the statement
+        self._restricted: set[Callee] = set()  # the functions that the statement may not add to a definition
+        self._restricted_uses: Counter[Callee] = Counter()  # in definitions, before the statement
+        self._is_changing_schema = False
         self._client: FunctionClient | None = None
         self._instances = count(1)
         self._collation_error: apsw.Error | None = None
@@ -163,16 +168,31 @@ class ClientFunctions:
         for limit in self._limits:
             self._connection.limit(limit, self._default_limits[limit])
 
-    def authorize(self, *arguments: int | str | None) -> int:
-        """Return the verdict of the client's authorizer on an operation that the server allows."""
+    def authorize(self, operation: int, first: str | None, *details: str | None) -> int:
+        """Return the verdict of the client's authorizer on an operation that the server allows.
+
+        SQLite and extensions maintain their own tables with nested statements, which the authorizer
+        sees too. Skipping a part of one would damage the database, so there SQLITE_IGNORE denies.
+        """
         if self._client_authorizer is None:
             return apsw.SQLITE_OK
         try:
-            verdict = self._call(self._client_authorizer, Method.CALL, 0, arguments)
+            verdict = self._call(self._client_authorizer, Method.CALL, 0, (operation, first, *details))
         except apsw.Error as error:
             self._authorizer.denial_reason = str(error)
             return apsw.SQLITE_DENY
-        return verdict if verdict in {apsw.SQLITE_OK, apsw.SQLITE_IGNORE} and type(verdict) is int else apsw.SQLITE_DENY
+        if type(verdict) is not int or verdict not in {apsw.SQLITE_OK, apsw.SQLITE_IGNORE}:
+            return apsw.SQLITE_DENY
+        self._is_changing_schema |= operation == apsw.SQLITE_ALTER_TABLE or (
+            operation in {apsw.SQLITE_INSERT, apsw.SQLITE_DELETE} and first in _SCHEMA_TABLES
+        )
+        if verdict == apsw.SQLITE_IGNORE and (
+            self._is_changing_schema or self._authorizer.extensions.may_be_internal(operation, first or "")
+        ):
+            what = "a schema change" if self._is_changing_schema else "a statement that an extension may have run"
+            self._authorizer.denial_reason = _CANNOT_IGNORE.format(what)
+            return apsw.SQLITE_DENY
+        return verdict
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
@@ -198,8 +218,16 @@ class ClientFunctions:
             raise _statement_error(apsw.SQLITE_ERROR, str(self._collation_error)) from error
 
     def _begin_job(self) -> None:
-        self._collation_error = None
-        self._replaced_uses = self._count_replaced_uses()
+        self._collation_error, self._is_changing_schema = None, False
+        self._restrict_functions()
+
+    def _restrict_functions(self) -> None:
+        """Choose the functions that another connection may define differently, and count their uses."""
+        restricted = self._replaced
+        if self._authorizer.extensions.lacking():  # the names of such an extension's functions are unknown
+            restricted = restricted | {registration.callee for registration in self._indexes}
+        self._restricted = {callee for callee in restricted if callee.kind == "function"}
+        self._restricted_uses = self._count_restricted_uses()
 
     def check_statement(self) -> None:
         """Raise apsw.Error if the statement that has just run must be undone.
@@ -214,20 +242,26 @@ class ClientFunctions:
             self.restore_limits()
             was_enabled, self._authorizer.enabled = self._authorizer.enabled, False
             try:
-                added = self._count_replaced_uses() - self._replaced_uses
+                added = self._count_restricted_uses() - self._restricted_uses
             finally:
                 self._authorizer.enabled = was_enabled
             for callee in added:
-                raise apsw.SQLError(
-                    f"a table or an index cannot use {callee.name}(), because this connection has replaced the "
-                    "server's function of that name: register yours under another name"
+                reason = (
+                    "this connection has replaced the server's function of that name: register yours under another name"
+                    if callee in self._replaced
+                    else "it may be a function of an extension that the leader lacks. Start all servers with the same "
+                    "--sql-extension"
                 )
+                raise apsw.SQLError(f"a table or an index cannot use {callee.name}(), because {reason}")
 
-    def _count_replaced_uses(self) -> Counter[Callee]:
-        """Count the calls of replaced functions in the definitions of tables and indexes."""
-        functions = {callee for callee in self._replaced if callee.kind == "function"}
+    def _count_restricted_uses(self) -> Counter[Callee]:
+        """Count the calls of restricted functions in the definitions of tables and indexes.
+
+        Temporary ones count too, because a connection without the client's functions may restore them.
+        """
+        functions, query = self._restricted, _DEFINITIONS.format(schema_source(self._connection))
         uses: Counter[Callee] = Counter()
-        for (definition,) in self._connection.execute(_DEFINITIONS).fetchall() if functions else ():
+        for (definition,) in self._connection.execute(query).fetchall() if functions else ():
             assert isinstance(definition, bytes)
             sql = sqltext.fold_case(definition.decode(errors="replace"))
             if any(callee.name in sql for callee in functions):
@@ -257,7 +291,7 @@ class ClientFunctions:
                 # SQLite remembers that it could not use an index for lack of its collation.
                 self._connection.execute("PRAGMA writable_schema=RESET")
             self._indexes = indexes
-            self._replaced_uses = self._count_replaced_uses()
+            self._restrict_functions()
         self._indexes = indexes
 
     def _argument_counts(self, registration: Registration) -> set[int]:
@@ -281,7 +315,7 @@ class ClientFunctions:
         connection, name, callee = self._connection, registration.name, registration.callee
         if registration.kind is Kind.AUTHORIZER:
             return  # the server's authorizer calls it
-        if callee in self._server_callees:
+        if callee in self._server_callees or (callee.kind == "function" and _is_built_in(callee.name)):
             self._replaced.add(callee)
         if registration.kind is Kind.COLLATION:
             connection.create_collation(name, partial(self._compare, registration))
@@ -361,6 +395,19 @@ def _require_valid(registration: Registration) -> None:
     else:
         return
     raise _statement_error(apsw.SQLITE_MISUSE, f"cannot register the {callee.kind} {name[:MAX_NAME_BYTES]!r}: {reason}")
+
+
+@lru_cache(MAX_FUNCTIONS)
+def _is_built_in(name: str) -> bool:
+    """Return whether SQLite has a function of this name, even an internal one that it does not list.
+
+    An internal function shows itself only by an error about the number of its arguments.
+    """
+    try:
+        _evaluate(f"{sqltext.quote_identifier(name)}()", ())
+    except apsw.SQLError as error:
+        return not str(error).startswith("no such function")
+    return True
 
 
 def _evaluate(expression: str, parameters: Sequence[Any]) -> Any:

@@ -46,15 +46,17 @@ class ExtensionGuard:
         self._connection = connection
         self._extensions = extensions_of(connection)
         self.modules = {module for extension in self._extensions.installed for module in extension.modules}
-        self.schema_token: int | None = None  # of the schema that the next two fields describe
+        self.schema_token: int | None = None  # of the schema that the next three fields describe
         self._module_by_table: dict[str, str] = {}  # for the virtual tables of extensions
         self.protected: dict[str, str] = {}  # tables that users may not change, with the reason
+        self.missing_backing_tables: set[str] = set()
 
     def refresh(self, schema_token: int, *, has_virtual_tables: bool) -> None:
         """Update the cached facts if the schema has changed. The authorizer must be disabled."""
         if schema_token == self.schema_token:
             return
         self.schema_token, self._module_by_table, self.protected = None, {}, {}
+        self.missing_backing_tables = set()
         if has_virtual_tables:
             known = module_names(self._connection)
             for name, module, sql in _virtual_tables(self._connection):
@@ -64,6 +66,8 @@ class ExtensionGuard:
                     self.protected |= dict.fromkeys(self._extensions.backing_tables(sql), reason)
                 elif module not in known:
                     self._protect_by_prefix(name, module)
+            tables = {str(row[0]).lower() for row in self._connection.execute(_TABLES)} if self.protected else set()
+            self.missing_backing_tables = self.protected.keys() - tables
         self.schema_token = schema_token
 
     def _protect_by_prefix(self, name: str, module: str) -> None:
@@ -83,6 +87,17 @@ class ExtensionGuard:
         if reason and (source or mentions_name(sql, table)):
             return f"table {table} may not be modified: {reason}"
         return ""
+
+    def may_be_internal(self, operation: int, first: str) -> bool:
+        """Return whether an operation may belong to a statement with which an extension accesses its data."""
+        if operation in (apsw.SQLITE_SELECT, apsw.SQLITE_FUNCTION):  # these name no table
+            return bool(self._module_by_table)
+        return first.lower() in self.protected
+
+    def lacking(self) -> list[Mismatch]:
+        """Return the extensions that another member has, and this one does not."""
+        versions = self._extensions.versions
+        return [mismatch for mismatch in self._extensions.mismatches() if mismatch.name not in versions]
 
     def write_denial(self, tables: Set[str]) -> str:
         """Return why a write that uses ``tables`` is refused at present, or an empty string.
@@ -113,6 +128,5 @@ class ExtensionGuard:
         """Add the known differences between members to SQLite's error about an unknown name."""
         if not message.startswith(("no such module", "no such function", "unknown function", "no such collation")):
             return message
-        versions = self._extensions.versions
-        lacking = [mismatch.description for mismatch in self._extensions.mismatches() if mismatch.name not in versions]
+        lacking = [mismatch.description for mismatch in self.lacking()]
         return f"{message} (this server lacks an extension: {'; '.join(lacking)})" if lacking else message

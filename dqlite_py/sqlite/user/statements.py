@@ -80,6 +80,10 @@ _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too dee
 _SCHEMA_TOO_DEEP: Final = (
     "the views, triggers or generated columns of the schema are nested too deeply: drop or simplify some of them"
 )
+_SHADOWS_NOT_RENAMED: Final = (
+    "cannot rename the virtual table, because its extension does not rename the shadow tables: "
+    "create a new table, and copy the rows"
+)
 _DEFERS: Final = "defer_foreign_keys"
 _PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
 _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
@@ -390,12 +394,14 @@ class StatementRunner:
             raise self._row_too_large()
 
     def _check_schema_change(self, sql: str, before_bytes: int) -> None:
-        """Refuse a new schema that exceeds a limit, or needs an extension that some member lacks."""
+        """Refuse a new schema that exceeds a limit, needs an extension that some member lacks, or breaks its table."""
         guard = self._authorizer.extensions
-        before_token = guard.schema_token
+        before_token, before_missing = guard.schema_token, guard.missing_backing_tables
         self._require_small_schema(before_bytes)
         if guard.schema_token != before_token and (reason := guard.schema_denial(sql)):
             raise self._error(apsw.SQLITE_ERROR, reason)
+        if not guard.missing_backing_tables <= before_missing:
+            raise self._error(apsw.SQLITE_ERROR, _SHADOWS_NOT_RENAMED)
 
     def _require_small_schema(self, before_bytes: int) -> None:
         """Refuse a statement that has made the schema too large or too deep."""
