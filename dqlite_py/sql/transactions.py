@@ -47,6 +47,7 @@ from dqlite_py.sql.machine import (
     whole_request_error,
 )
 from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporaries
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.user.client_functions import guarded
 from dqlite_py.sqlite.user.connection_state import ConnectionState
@@ -296,18 +297,18 @@ class LeaderTransactions:
             raise
         if known is not None:  # a transaction with this key has already been committed
             writer.roll_back()
-            return pb.TransactResponse(version=2 * known[0] + 1)
+            return pb.TransactResponse(version=version_at(known[0]) + 1)
         self._forget(transaction_id)  # the request may have been sent before
         self._open[transaction_id] = _OpenTransaction(
             writer,
             grant,
             begin.database,
             begin.idempotency_key,
-            values.decode_write_connection_state(begin, 2 * newest),
+            values.decode_write_connection_state(begin, version_at(newest)),
             CpuDeadline(0, self._limits.write_cpu_s, tenant=tenant.name),
             sees_rows,
             begin.packs_rows,
-            2 * newest,
+            version_at(newest),
             begin.implicit,
             temporaries,
             user=user,
@@ -315,7 +316,7 @@ class LeaderTransactions:
         )
         assert isinstance(writer.machine, SqlMachine)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
-        response = pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
+        response = pb.TransactResponse(version=version_at(newest), open=True, reads_hold=holds)
         temporaries.add_to_response(response)
         return response
 
