@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from dqlite_py.api.hrana import handler, streams
+from dqlite_py.api.hrana import handler, session, streams
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
@@ -135,6 +135,24 @@ def test_a_rollback_does_not_let_the_rest_of_a_repeated_request_run(tmp_path):
             stream.baton = baton
             await stream.post("pipeline", requests=[batch(INSERT), batch(INSERT)])
         assert await stream.run(COUNT) == [(2,)]
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
+def test_other_tasks_run_while_a_long_batch_is_bound(tmp_path, monkeypatch):
+    bind, events = session._bind, []
+
+    def recording_bind(*arguments):
+        events.append("bind")
+        asyncio.get_running_loop().call_soon(events.append, "other task")
+        return bind(*arguments)
+
+    async def scene(cluster):
+        stream = SimStream(cluster.leader)
+        await stream.run(CREATE)
+        monkeypatch.setattr(session, "_bind", recording_bind)
+        assert not any(error_codes(await stream.request(batch(*[f"{INSERT} -- {'x' * 1000}"] * 40))))
+        assert events.index("other task") < 20
 
     run_hrana_scenario(tmp_path, scene, size=1)
 

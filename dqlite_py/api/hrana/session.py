@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -30,6 +31,7 @@ TIMEOUT_S: Final = 15.0
 MAX_STORED_SQL: Final = 1000
 MAX_BUFFERED_RESULT_BYTES: Final = 256 << 10  # of a query on a snapshot; the rest is streamed
 STORED_SQL_OVERHEAD_BYTES: Final = 512
+BOUND_CHARS_PER_TIME_SLICE: Final = 16 << 10  # of SQL text, which is searched for named parameters
 NAMED_PARAMETER_BYTES: Final = 128
 MAX_UNSENT_SAVEPOINTS: Final = 1000  # before the first write of a transaction
 _OUT_OF_MEMORY_MESSAGE: Final = (
@@ -221,9 +223,7 @@ class HranaSession(DriverSession):
             texts = [self.resolve(statement.sql) for statement in batch]
             if not _can_share_request(texts):
                 return None
-            messages = [pb.Statement(sql=sql.text) for sql in texts]
-            for message, sql, statement in zip(messages, texts, batch, strict=True):
-                encode_parameters_into(message.parameters.add(), _bind(sql, statement))
+            messages = await _encode_statements(texts, batch)
         except HranaError:
             return None
         self._commit_failure = None
@@ -264,6 +264,19 @@ def _can_share_request(texts: Sequence[Sql]) -> bool:
     is_small = sum(len(sql.text) for sql in texts) <= MAX_REQUEST_BYTES
     is_simple = verbs <= _SHAREABLE_VERBS and not any(sql.is_too_complex for sql in texts)
     return is_small and is_simple and not verbs <= sqltext.READ_VERBS
+
+
+async def _encode_statements(texts: Sequence[Sql], batch: Sequence[Statement]) -> list[pb.Statement]:
+    """Bind the arguments of a batch, and let other tasks run meanwhile. Raises HranaError."""
+    messages, chars = [], 0
+    for sql, statement in zip(texts, batch, strict=True):
+        messages.append(pb.Statement(sql=sql.text))
+        encode_parameters_into(messages[-1].parameters.add(), _bind(sql, statement))
+        chars += len(sql.text)
+        if chars >= BOUND_CHARS_PER_TIME_SLICE:
+            chars = 0
+            await asyncio.sleep(0)
+    return messages
 
 
 def _stored_bytes(sql: Sql) -> int:
