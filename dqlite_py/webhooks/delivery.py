@@ -80,7 +80,7 @@ class Delivery:
         if batch is None or batch.is_newest:
             progress = progress._replace(pending_since_s=0.0)
         if progress.state != State.OK:
-            log.info("a webhook delivers again", extra={"database": self.webhook.database})
+            log.info("webhook delivery resumed", extra={"database": self.webhook.database})
         self.webhook = self.webhook._replace(progress=progress._replace(state=State.OK, error=""))
         return batch is None or batch.is_newest
 
@@ -112,7 +112,7 @@ class Delivery:
         progress = self.webhook.progress
         if text != progress.error:
             fields = {"database": self.webhook.database, "reason": text}
-            log.warning("a webhook cannot deliver", extra=fields, exc_info=None if is_expected else error)
+            log.warning("webhook delivery failed", extra=fields, exc_info=None if is_expected else error)
         since_s = progress.pending_since_s or self._clock.wall_s()
         self.webhook = self.webhook._replace(
             progress=progress._replace(state=state, error=text, pending_since_s=since_s)

@@ -17,7 +17,7 @@ SECRET_PREFIX: Final = "whsec_"  # noqa: S105
 MAX_READ_BYTES: Final = 128 << 10  # of the change log, unless a single chunk is larger
 FULL_BATCH_BYTES: Final = 256 << 10  # a request of this size takes no further event
 MAX_EVENT_BYTES: Final = 4 << 20  # of JSON; a larger event only names its tables
-RESET_REMEDY: Final = "Run `dqlite-py webhook reset`, which makes the receiver read the tables again"
+RESET_REMEDY: Final = "Run `dqlite-py webhook reset DATABASE`; the receiver must then read the tables again"
 
 JsonEncoder = Callable[[Any], str]
 

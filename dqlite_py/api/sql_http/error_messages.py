@@ -43,11 +43,15 @@ _PERMANENT_REASONS: Final[dict[type[errors.DqliteError], str]] = {
     errors.NotCapable: f"a server runs an older version that does not support this request {_SEE_STATUS}",
     errors.NotSupportedForLearner: "this server is a learner: send the request to a voting member",
     errors.BadLeaderTransferee: "leadership can move only to a voting server, and the cluster must have another one",
-    refusals.UserEmpty: "authentication required: send a user name and password, as with curl -u NAME:PASSWORD",
+    refusals.UserEmpty: (
+        "authentication required: send a bearer token, or a user name and password as with curl -u NAME:PASSWORD"
+    ),
     refusals.WrongPassword: "authentication failed: wrong user name or password",
     refusals.NoPasswordUser: "authentication failed: this user has no password and needs a client certificate",
     refusals.UserNotFound: "authentication failed: the user does not exist",
-    refusals.InvalidAuthToken: "authentication failed: the token is invalid or has expired; log in again",
+    refusals.InvalidAuthToken: (
+        "authentication failed: the token is invalid, expired or revoked; log in again or use a new bearer token"
+    ),
     refusals.PermissionDenied: "permission denied: the user's roles do not allow this request",
 }
 # Keyed by text, because a handler may raise a status with its own text for the same cause.
