@@ -839,11 +839,19 @@ output_directories() {
     } | sed 's/^ *//' | absolute | sed -E 's,(.)/[^/]*$,\1,'
 }
 
+# Print the files of SQLite extensions. As in the server, the suffix .so is optional.
+extension_files() {
+    configured sql-extension | tr , '\n' | sed 's/^ *//; s/ *$//' | absolute | while IFS= read -r path; do
+        if [ ! -f "$path" ] && [ -f "$path.so" ]; then say "$path.so"; else say "$path"; fi
+    done
+}
+
 # Print the files that the server reads.
 input_files() {
     {
         say "$config_file"
         configured '[a-z-]+-file'
+        extension_files
         configured snapshot-recipients | sed '/^ *age1/d'
         configured auth-token | tr , '\n' | sed -n -E 's/^ *(pub|priv)-key=//p'
         if [ ! -e "$(data_directory)/identity.json" ]; then

@@ -244,6 +244,10 @@ def test_an_existing_program_runs_from_a_home_directory_and_survives_the_uninsta
         assert (f'\n    rm -rf "{program}"\n' in done.stdout) == (protects == "yes")
 
 
+def test_the_sandbox_does_not_hide_an_sql_extension() -> None:
+    assert "ProtectHome=read-only\n" in unit(*FIRST, f"--sql-extension=/opt/first.so,{HOME}/ann/vec0")
+
+
 @pytest.mark.parametrize(("name", "shown"), [("edge-1", "edge-1"), ('a"$b', "NAME")])
 def test_the_uninstaller_names_the_member_and_not_the_host(name: str, shown: str) -> None:
     assert f"'dqlite-py member remove {shown}'" in install(*FIRST, "--name", name).stdout
