@@ -73,7 +73,8 @@ _ATTACH: Final = (
 )
 _TEMPORARIES: Final = (
     "temporary tables, views, triggers and indexes are not supported in this request, because they belong to "
-    "a connection: use WITH, a regular table that you drop afterwards, or a current driver"
+    "a connection: use WITH, a regular table that you drop afterwards, a libSQL client, "
+    "or the Python driver 0.3.0 or newer"
 )
 _TABLE_DEFINITIONS: Final = (apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_TEMP_TABLE, apsw.SQLITE_ALTER_TABLE)
 _STORED_STATEMENTS: Final = (
@@ -409,7 +410,10 @@ class Authorizer:
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() in self.extensions.modules:
             return "" if database == "main" else f"a virtual table of the extension module {second} cannot be temporary"
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
-            return f"the virtual table module {second} is not supported on a replicated database"
+            return (
+                f"the virtual table module {second} is not supported on a replicated database, "
+                "or belongs to an extension that the leader lacks (see --sql-extension)"
+            )
         if operation in _DEFINITIONS and (name := self._new_name(operation, first)) in RESERVED_TABLE_NAMES:
             return f"the name {name} is reserved for the server"
         if operation in _TEMPORARY or _schema_of(operation, first, database) == "temp":

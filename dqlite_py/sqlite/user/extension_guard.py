@@ -129,4 +129,6 @@ class ExtensionGuard:
         if not message.startswith(("no such module", "no such function", "unknown function", "no such collation")):
             return message
         lacking = [mismatch.description for mismatch in self.lacking()]
-        return f"{message} (this server lacks an extension: {'; '.join(lacking)})" if lacking else message
+        if not lacking:
+            return message
+        return f"{message} (the server that ran the statement lacks an extension: {'; '.join(lacking)})"
