@@ -102,9 +102,21 @@ class ReadSnapshot:
 class _PageReader:
     """Reads the pages of one snapshot, while a read lock or the checkpoint lock keeps the WAL in place."""
 
-    def __init__(self, snapshot: ReadSnapshot, wal: VirtualWal, read_file_page: Callable[[int], bytes]) -> None:
+    def __init__(
+        self,
+        snapshot: ReadSnapshot,
+        wal: VirtualWal,
+        read_file_page: Callable[[int], bytes],
+        previous: _PageReader | None = None,
+    ) -> None:
+        """Index the snapshot's WAL frames. If possible, extend the index of ``previous``, which is then unusable."""
         self.snapshot, self._wal, self._read_file_page = snapshot, wal, read_file_page
-        self._frames = wal.frame_by_page_between(0, _frames_up_to(wal, snapshot.position))
+        self._wal_start, self._end = (wal.generation, wal.dropped_frames), _frames_up_to(wal, snapshot.position)
+        self._frames: dict[int, int] = {}
+        indexed = 0
+        if previous is not None and previous._wal_start == self._wal_start and previous._end <= self._end:
+            self._frames, indexed = previous._frames, previous._end
+        self._frames.update(wal.frame_by_page_between(indexed, self._end))
         self.pages_left = math.inf
 
     def read(self, number: int) -> bytes:
@@ -213,6 +225,7 @@ class ReadSnapshots:
         self._open: dict[ReadSnapshot, None] = {}  # oldest first
         # At most one connection for each pooled reader and for the writer (None), opened when first needed.
         self._connections: dict[apsw.Connection | None, tuple[apsw.Connection, _SnapshotVFS]] = {}
+        self._writer_pages: _PageReader | None = None  # of the writer thread's latest query
         self.enforces_foreign_keys = False  # the default of new connections
 
     def open(self, pin: WalPin, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
@@ -252,7 +265,8 @@ class ReadSnapshots:
         """Implement ``ReadSnapshot.run_in_write_transaction``."""
         if snapshot.is_closed:
             raise SnapshotLost
-        pages = _PageReader(snapshot, self._wal, self._read_file_page)
+        previous, self._writer_pages = self._writer_pages, None
+        pages = self._writer_pages = _PageReader(snapshot, self._wal, self._read_file_page, previous)
         pages.pages_left = max_pages
         if None not in self._connections:  # all writer connections share it
             self._connections[None] = self._connect(session, pages)
@@ -287,6 +301,7 @@ class ReadSnapshots:
 
     def close_connections(self) -> None:
         """Close the snapshot connections; the snapshots stay valid. No read may be running."""
+        self._writer_pages = None
         while self._connections:
             self._disconnect(next(iter(self._connections)))
 

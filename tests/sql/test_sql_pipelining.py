@@ -169,6 +169,33 @@ def test_early_rows_wait_for_the_confirmation_of_the_leader(tmp_path: Path) -> N
     play_sql(tmp_path, scene)
 
 
+async def increment(member: SimReplica, key: int, rounds: int, *, is_pipelined: bool) -> None:
+    """Read and increment one row in each of ``rounds`` transactions."""
+    for value in range(rounds):
+        transaction = SimTransaction(member)
+        await transaction.begin(pipelined=is_pipelined)
+        (row,) = (await transaction.execute("SELECT b FROM t WHERE a = ?", (key,))).result.rows
+        assert plain(row) == value
+        await asyncio.sleep(0.001)
+        await transaction.execute("UPDATE t SET b = ? WHERE a = ?", (value + 1, key))
+        assert not (await transaction.commit()).HasField("error")
+
+
+def test_transactions_that_read_different_rows_share_round_trips(tmp_path: Path) -> None:
+    clients, rounds = 8, 4
+
+    async def scene(cluster: SimCluster) -> None:
+        loop, leader = asyncio.get_running_loop(), leader_of(cluster)
+        await execute(leader, statement("INSERT INTO t VALUES(?, 0)", *((key,) for key in range(clients))))
+        cluster.network.latency_s = lambda *_: ROUND_TRIP_S / 2
+        await asyncio.sleep(REPLAY_PRIORITY_S)
+        began_s = loop.time()
+        await asyncio.gather(*(increment(leader, key, rounds, is_pipelined=True) for key in range(clients)))
+        assert loop.time() - began_s < 3 * rounds * ROUND_TRIP_S  # up to two barriers, and the commit
+
+    play_sql(tmp_path, scene)
+
+
 @pytest.mark.parametrize("is_pipelined", [False, True])
 def test_queued_transactions_share_barriers_and_pipelined_ones_share_log_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_pipelined: bool
@@ -184,16 +211,6 @@ def test_queued_transactions_share_barriers_and_pipelined_ones_share_log_writes(
 
         monkeypatch.setattr(owner, name, counted)
 
-    async def increment(member: SimReplica, key: int) -> None:
-        for value in range(rounds):
-            transaction = SimTransaction(member)
-            await transaction.begin(pipelined=is_pipelined)
-            (row,) = (await transaction.execute("SELECT b FROM t WHERE a = ?", (key,))).result.rows
-            assert plain(row) == value
-            await asyncio.sleep(0.001)
-            await transaction.execute("UPDATE t SET b = ? WHERE a = ?", (value + 1, key))
-            assert not (await transaction.commit()).HasField("error")
-
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, statement("INSERT INTO t VALUES(?, 0)", *((key,) for key in range(clients))))
@@ -201,7 +218,7 @@ def test_queued_transactions_share_barriers_and_pipelined_ones_share_log_writes(
         await asyncio.sleep(REPLAY_PRIORITY_S)
         count_calls(RaftDriver, "begin_read_round")
         count_calls(LogWriteDispatcher, "write")
-        await asyncio.gather(*(increment(leader, key) for key in range(clients)))
+        await asyncio.gather(*(increment(leader, key, rounds, is_pipelined=is_pipelined) for key in range(clients)))
         assert calls["begin_read_round"] <= clients * rounds / 2
         assert (calls["write"] / 3 <= clients * rounds / 2) == is_pipelined  # on each member
         await assert_identical(cluster)
