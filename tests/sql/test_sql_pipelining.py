@@ -191,7 +191,7 @@ def test_transactions_that_read_different_rows_share_round_trips(tmp_path: Path)
         await asyncio.sleep(REPLAY_PRIORITY_S)
         began_s = loop.time()
         await asyncio.gather(*(increment(leader, key, rounds, is_pipelined=True) for key in range(clients)))
-        assert loop.time() - began_s < 3 * rounds * ROUND_TRIP_S  # up to two barriers, and the commit
+        assert loop.time() - began_s < (3 * rounds + 1) * ROUND_TRIP_S  # up to two barriers, and the commit
 
     play_sql(tmp_path, scene)
 

@@ -247,6 +247,7 @@ class WriteLockScheduler:
         ``end_commit_delay`` when delayed log entries must no longer wait for further ones.
         """
         self.end_commit_delay = end_commit_delay
+        self._pending_barriers = 0  # transactions that have joined a read barrier which has not ended
         self._was_last_pipelined = False  # the last transaction that got the write lock
         self._max_transaction_bytes = transaction_bytes
         self._hosted = hosted
@@ -277,6 +278,8 @@ class WriteLockScheduler:
         lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = _WaitingTransaction(transaction, lock_granted, self.clock.now_s() + busy_timeout_s)
         self.waiting_transactions.append(waiting)
+        if self._pending_barriers:  # it may share their round; across slow links, a later one would delay it
+            self._join_barrier(waiting)
         self._join_barrier_if_due()
         self._run_next_batch()
         try:
@@ -303,10 +306,15 @@ class WriteLockScheduler:
             return
         for waiting in self.waiting_transactions:
             if not waiting.has_joined_barrier:
-                waiting.has_joined_barrier = True
-                self._barrier.join(partial(self._on_leader_confirmed, waiting))
+                self._join_barrier(waiting)
+
+    def _join_barrier(self, waiting: _WaitingTransaction) -> None:
+        waiting.has_joined_barrier = True
+        self._pending_barriers += 1
+        self._barrier.join(partial(self._on_leader_confirmed, waiting))
 
     def _on_leader_confirmed(self, waiting: _WaitingTransaction, error: Exception | None) -> None:
+        self._pending_barriers -= 1
         waiting.transaction.record_barrier(is_confirmed=error is None)
         if error is not None:
             waiting.fail(error)
