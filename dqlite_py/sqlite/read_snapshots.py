@@ -111,12 +111,12 @@ class _PageReader:
     ) -> None:
         """Index the snapshot's WAL frames. If possible, extend the index of ``previous``, which is then unusable."""
         self.snapshot, self._wal, self._read_file_page = snapshot, wal, read_file_page
-        self._wal_start, self._end = (wal.generation, wal.dropped_frames), _frames_up_to(wal, snapshot.position)
-        self._frames: dict[int, int] = {}
+        self.wal_start, self.end = (wal.generation, wal.dropped_frames), _frames_up_to(wal, snapshot.position)
+        self.frames: dict[int, int] = {}
         indexed = 0
-        if previous is not None and previous._wal_start == self._wal_start and previous._end <= self._end:
-            self._frames, indexed = previous._frames, previous._end
-        self._frames.update(wal.frame_by_page_between(indexed, self._end))
+        if previous is not None and previous.wal_start == self.wal_start and previous.end <= self.end:
+            self.frames, indexed = previous.frames, previous.end
+        self.frames.update(wal.frame_by_page_between(indexed, self.end))
         self.pages_left = math.inf
 
     def read(self, number: int) -> bytes:
@@ -124,7 +124,7 @@ class _PageReader:
         self.pages_left -= 1
         if self.pages_left < 0:
             raise SnapshotLost
-        snapshot, frame = self.snapshot, self._frames.get(number)
+        snapshot, frame = self.snapshot, self.frames.get(number)
         image = snapshot.saved_pages.get(number)
         if image is not None:
             return image
