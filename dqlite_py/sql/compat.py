@@ -30,7 +30,7 @@ _UNKNOWN: Final = "unknown call "  # every release rejects an unknown call with 
 _READS_COUNTERS: Final = re.compile(r"\blast_insert_rowid\b|changes\s*\(", re.IGNORECASE)
 _DECLARES_FOREIGN_KEY: Final = re.compile(r"\breferences\b", re.IGNORECASE)
 _HAS_FOREIGN_KEYS: Final = """SELECT EXISTS (
-    SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) WHERE t.type = 'table')"""
+    SELECT 1 FROM sqlite_schema AS t, temp.pragma_foreign_key_list(t.name) WHERE t.type = 'table')"""
 _IGNORED_MESSAGE: Final = (
     "the leader ({0}) runs an older version that would ignore {1}: upgrade it, or move the "
     "leadership to an upgraded server with `dqlite-py leader move`"

@@ -62,7 +62,7 @@ _RECORDS: Final = """SELECT key, entry, length(sha256), length(response), coales
     FROM _dqlite_requests WHERE +key NOT IN ('floor', 'state') """
 _EXPIRED: Final = """AND entry < (SELECT max(entry) FROM _dqlite_requests WHERE entry < ?)
     ORDER BY entry, key LIMIT ?"""
-_PAGES: Final = """SELECT sum(pageno) FROM dbstat WHERE aggregate = TRUE
+_PAGES: Final = """SELECT sum(pageno) FROM temp.dbstat WHERE aggregate = TRUE
     AND name IN ('_dqlite_requests', '_dqlite_requests_by_entry')"""
 
 

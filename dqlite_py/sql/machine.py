@@ -381,7 +381,6 @@ def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T
 
 def database_size_bytes(session: SqlConnection) -> int:
     """Return the size of the database as the transaction sees it, free pages included."""
-    # Not the functions pragma_page_count and pragma_page_size: a table from an earlier release may shadow them.
     ((page_count,),), ((page_bytes,),) = session.execute("PRAGMA page_count"), session.execute("PRAGMA page_size")
     return int(page_count * page_bytes)
 

@@ -306,7 +306,6 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
         ("CREATE VIRTUAL TABLE v USING fts5(a); DROP TABLE v_idx", "v_idx is missing or altered"),
         ("CREATE TABLE t(a); CREATE INDEX _dqlite_changes_kept_9 ON t(a)", "reserved prefix"),
         ("CREATE TABLE _dqlite_notes(a)", "reserved prefix"),
-        ("CREATE TABLE pragma_page_count(page_count)", "pragma_page_count"),
         (
             "PRAGMA encoding='UTF-16'; CREATE TABLE t(a COLLATE backwards UNIQUE)",
             "converted from UTF-16.*no such collation sequence: backwards",

@@ -34,8 +34,9 @@ USER_STATEMENT_FLAG = apsw.SQLITE_PREPARE_PERSISTENT
 SERVER_TABLE_PREFIX = "_dqlite_"
 SQLITE_TABLE_PREFIX = "sqlite_"
 MAX_STATEMENT_BYTES = 4 << 20
-# The server's own statements use these built-in tables, which a table or view of the same name would shadow.
-RESERVED_TABLE_NAMES: Final = frozenset(
+# The server's own statements name these built-in tables as in ``temp.dbstat``. SQLite finds a built-in
+# table in any schema, so only a temporary object of the same name would shadow it.
+BUILT_IN_TABLE_NAMES: Final = frozenset(
     (
         "dbstat", "pragma_foreign_key_list", "pragma_index_list", "pragma_index_xinfo", "pragma_table_info",
         "pragma_table_list", "pragma_table_xinfo", "pragma_page_count", "pragma_page_size",
@@ -414,8 +415,6 @@ class Authorizer:
                 f"the virtual table module {second} is not supported on a replicated database, "
                 "or belongs to an extension that the leader lacks (see --sql-extension)"
             )
-        if operation in _DEFINITIONS and (name := self._new_name(operation, first)) in RESERVED_TABLE_NAMES:
-            return f"the name {name} is reserved for the server"
         if operation in _TEMPORARY or _schema_of(operation, first, database) == "temp":
             return self._temporary_denial(operation, first)
         return ""
@@ -438,6 +437,8 @@ class Authorizer:
             return _TEMPORARIES
         if operation not in _DEFINITIONS:
             return ""
+        if (new_name := self._new_name(operation, name)) in BUILT_IN_TABLE_NAMES:
+            return f"a temporary object cannot be named {new_name}, because the server uses that built-in table"
         # SQLite trusts the temporary schema, so it does not refuse these functions as in the main one.
         denied = _DENIED_FUNCTIONS | ({"snippet", "highlight"} if operation in _STORED_STATEMENTS else set())
         called = (word for word, following in pairwise(self._words()) if following == "(" and word in denied)

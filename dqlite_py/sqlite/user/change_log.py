@@ -44,7 +44,7 @@ _ENTRY_BITS: Final = 20  # one Raft entry has fewer chunks than these bits can c
 _LOG: Final = "_dqlite_changes"
 _RETENTION_PREFIX: Final = "_dqlite_changes_kept_"
 _INSERT: Final = f"INSERT INTO {_LOG} VALUES(?, ?, ?, ?)"
-_SIZE: Final = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+_SIZE: Final = "SELECT page_count * page_size FROM temp.pragma_page_count, temp.pragma_page_size"
 _LAST: Final = f"SELECT position, end_bytes, ends FROM {_LOG} ORDER BY position DESC LIMIT 1"  # noqa: S608
 _TRIM: Final = f"""DELETE FROM {_LOG} WHERE position <
     (SELECT position FROM {_LOG} WHERE end_bytes > ? ORDER BY position LIMIT 1)"""  # noqa: S608
@@ -55,8 +55,8 @@ RETENTION_QUERY: Final = f"""SELECT
     AS change_log FROM main.sqlite_schema WHERE name GLOB '{_RETENTION_PREFIX}*'"""  # noqa: S608
 _OBJECTS: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*'"""
-_COLUMNS: Final = "SELECT name, hidden, pk FROM pragma_table_xinfo(?, 'main') ORDER BY cid"
-_KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?, 'main') WHERE origin = 'pk'"
+_COLUMNS: Final = "SELECT name, hidden, pk FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid"
+_KEY_INDEX: Final = "SELECT 1 FROM temp.pragma_index_list(?, 'main') WHERE origin = 'pk'"
 _CREATES: Final = statement_pattern(rf"create{SPACES_AND_COMMENTS}table\b")
 _PRAGMA: Final = statement_pattern(
     r"pragma\s+(?:main\s*\.\s*)?"

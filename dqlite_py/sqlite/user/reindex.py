@@ -34,16 +34,16 @@ _INDEXES: Final = """
     SELECT i.name, i.tbl_name, i.rootpage, i.sql, t.sql FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
     WHERE i.type = 'index' AND i.name NOT GLOB '_dqlite_*' AND (
-        EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name, 'main') WHERE cid = -2)
-        OR EXISTS (SELECT 1 FROM pragma_index_list(i.tbl_name, 'main') l WHERE l.name = i.name AND partial)
-        OR EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name, 'main') x
-            JOIN pragma_table_xinfo(i.tbl_name, 'main') c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
+        EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') WHERE cid = -2)
+        OR EXISTS (SELECT 1 FROM temp.pragma_index_list(i.tbl_name, 'main') l WHERE l.name = i.name AND partial)
+        OR EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') x
+            JOIN temp.pragma_table_xinfo(i.tbl_name, 'main') c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
 _VIRTUAL: Final = "SELECT 1 FROM {} WHERE sql LIKE 'create virtual%' LIMIT 1"
 # A trigger may call changes() directly or through a view.
 _CALLS_CHANGES: Final = """SELECT 1 FROM {}
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
-_COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?, 'main')"
+_COLUMNS: Final = "SELECT name, type, hidden FROM temp.pragma_table_xinfo(?, 'main')"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
 _PLAIN: Final = _COMPARES | frozenset(
     (
@@ -227,7 +227,7 @@ def _drop(session: Connection, index: VersionDependentIndex, reason: str) -> Dro
 
 
 def _size(session: Connection, name: str) -> int:
-    query = "SELECT sum(pgsize) FROM dbstat WHERE name = ? AND aggregate = 1"
+    query = "SELECT sum(pgsize) FROM temp.dbstat WHERE name = ? AND aggregate = 1"
     return int(session.execute(query, (name,)).fetchall()[0][0] or 0)
 
 
@@ -281,11 +281,11 @@ def _recompute_stored_columns(
         return 0, "the stored generated columns are too large to recompute automatically"
     with views_disabled(session):
         ((without_rowid,),) = session.execute(
-            "SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
+            "SELECT wr FROM temp.pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
         )
     key = "rowid"
     if without_rowid:
-        ((key,),) = session.execute("SELECT name FROM pragma_table_info(?) WHERE pk = 1", (table,))
+        ((key,),) = session.execute("SELECT name FROM temp.pragma_table_info(?) WHERE pk = 1", (table,))
     session.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     try:
         same = f"{quote_identifier(key)} = {quote_identifier(key)}"

@@ -24,7 +24,7 @@ from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqlite.user import btrees, reindex
-from dqlite_py.sqlite.user.authorizer import RESERVED_TABLE_NAMES, SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
 from dqlite_py.sqlite.user.btrees import BTree, Connection, SchemaRow
 from dqlite_py.sqlite.user.function_costs import schema_text_bytes
 from dqlite_py.sqlite.user.integrity import table_problems
@@ -337,7 +337,7 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
     """Return the ``sqlite_schema`` rows of an upload without the internal ``_dqlite_`` tables.
 
     A backup or a snapshot contains those tables. Raises StatementError if any other object has that
-    reserved prefix, or a reserved name.
+    reserved prefix.
     """
     kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
     for row in kept:
@@ -345,8 +345,6 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
             prefix = SERVER_TABLE_PREFIX
             reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {prefix}"
             raise restore_error(apsw.SQLITE_AUTH, reason)
-        if row.name.lower() in RESERVED_TABLE_NAMES:
-            raise restore_error(apsw.SQLITE_AUTH, f"the name of {row.kind} {row.name} is reserved for the server")
     return kept
 
 
