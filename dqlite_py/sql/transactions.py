@@ -49,11 +49,14 @@ from dqlite_py.sql.machine import (
 from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporaries
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
+from dqlite_py.sqlite.supervisor import roll_back_transaction
+from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.user.client_functions import guarded
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_AUTH,
+    SQLITE_FULL,
     SQLITE_INTERNAL,
     SQLITE_MISUSE,
     SQLITE_TOOBIG,
@@ -61,6 +64,7 @@ from dqlite_py.sqlite.user.statements import (
     StatementRunner,
 )
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
+from dqlite_py.sqlite.writers import is_private
 
 T = TypeVar("T")
 
@@ -495,7 +499,14 @@ def _run_job(
         with guarded(session) if calling is None else calling.installed_on(session):
             return job(session)
 
-    return call_with_bugs_as_sql_errors(run)
+    try:
+        return call_with_bugs_as_sql_errors(run)
+    except TemporaryFileFailed as error:
+        if not is_private(session):
+            raise
+        # A replay would fail too: SQLite needs space to finish the rollback of the temporary tables.
+        roll_back_transaction(transaction.writer.writer_connections.current)
+        raise whole_request_error(SQLITE_FULL, f"{error}. Nothing was committed") from error
 
 
 async def _find_record(writer: InteractiveTransaction, key: str, user: str) -> tuple[int, bytes] | None:

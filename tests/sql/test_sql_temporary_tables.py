@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission
 from dqlite_py.sqlite import writers
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.sql_cluster import NAME, SimTransaction, execute, plain, query, statement
@@ -141,5 +144,25 @@ def test_a_transaction_without_space_fails_as_a_whole(
             assert (await query(leader, "SELECT count(*) FROM t"))[0] == [0]
             check = await transact(leader, hold_id, "DELETE FROM mine", GROW, "PRAGMA temp.integrity_check")
             assert plain(check.result.rows[0]) == "ok"
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_rollback_that_needs_disk_space_is_reported_as_a_full_disk(tmp_path: Path) -> None:
+    writes = itertools.count()
+
+    def refuse(*_: object) -> None:  # as for a hole in a sparse file, which the simulated disk does not have
+        if next(writes) > 100:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        async with hold(leader) as hold_id:
+            await transact(leader, hold_id, CREATE, is_first=True)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(TemporaryFiles, "reserve_growth", refuse)
+                await transact(leader, hold_id, "CREATE TEMP TABLE large AS SELECT zeroblob(3000000)")
+                assert (await transact(leader, hold_id, COUNT)).error.code == apsw.SQLITE_FULL
+            assert await count(leader, hold_id) == 1
 
     play_sql(tmp_path, scene)
