@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sqlite3
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from queue import SimpleQueue
@@ -278,6 +280,22 @@ def test_registrations_and_arguments_are_bounded(connection: Any) -> None:
     assert connection.execute("SELECT f499(zeroblob(3 << 20))").fetchall() == [(3 << 20,)]
     with pytest.raises(sqlite3.DataError, match="4 MiB"):
         connection.execute("SELECT f0(zeroblob(5 << 20))")
+
+
+@pytest.mark.parametrize("sql", ["SELECT f({})", "INSERT INTO t VALUES (f({}))"])
+def test_oversized_arguments_are_neither_encoded_nor_retained(connection: Any, sql: str) -> None:
+    connection.create_function("f", -1, print)
+    gc.disable()
+    tracemalloc.start()  # the member runs in this process
+    try:
+        with pytest.raises(sqlite3.DataError, match="4 MiB"):
+            connection.execute(sql.format(", ".join(["?1"] * 100)), (bytes(400_000),))
+        current_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert current_bytes < 20 << 20
+    assert peak_bytes < 60 << 20
 
 
 def test_invalid_requests_get_an_error(member: Any, connection: Any) -> None:  # noqa: F811

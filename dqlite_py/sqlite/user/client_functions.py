@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from enum import IntEnum
 from functools import lru_cache, partial
 from itertools import count
+from traceback import clear_frames
 from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
@@ -122,6 +123,7 @@ class ClientFunctions:
         self._client: FunctionClient | None = None
         self._instances = count(1)
         self._collation_error: apsw.Error | None = None
+        self._call_error: apsw.Error | None = None  # the first of the statement
         self._client_authorizer: Registration | None = None
         self._limits: Mapping[int, int] = {}
         self._default_limits = {limit: connection.limit(limit) for limit in LIMITS}
@@ -157,6 +159,10 @@ class ClientFunctions:
             yield
         finally:
             self._client, self._limits, self._client_authorizer = None, {}, None
+            if self._call_error is not None:
+                # Its frames have the call's arguments, which would wait for a garbage collection.
+                clear_frames(self._call_error.__traceback__)
+                self._call_error = None
 
     def lower_limits(self) -> None:
         """Apply the client's limits until ``restore_limits``, where they are below the current ones."""
@@ -344,7 +350,11 @@ class ClientFunctions:
         index = self._indexes.get(registration)
         if self._client is None or index is None or self._is_server_statement(registration):
             raise apsw.SQLError(f"{registration.name} is not available to this statement: register it again")
-        return self._client.call(index, method, instance, arguments)
+        try:
+            return self._client.call(index, method, instance, arguments)
+        except apsw.Error as error:
+            self._call_error = self._call_error or error
+            raise
 
     def _scalar(self, registration: Registration, *arguments: Any) -> Any:
         if self._is_server_statement(registration):
