@@ -7,7 +7,7 @@ import hmac
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.errors import RequestRefused
+from dqlite_py.errors import DqliteError
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sqlite.user import change_log
@@ -22,7 +22,7 @@ RESET_REMEDY: Final = "Run `dqlite-py webhook reset DATABASE`; the receiver must
 JsonEncoder = Callable[[Any], str]
 
 
-class ChangesUnavailable(RequestRefused):
+class ChangesUnavailable(DqliteError):
     """A webhook cannot continue without a gap."""
 
     FIELDS = ("reason",)

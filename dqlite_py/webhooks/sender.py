@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import h11
 
-from dqlite_py.errors import RequestRefused
+from dqlite_py.errors import DqliteError
 from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.system.tls.contexts import describe_tls_error
 from dqlite_py.webhooks.table import State
@@ -26,7 +26,7 @@ _MAX_INFORMATIONAL_RESPONSES: Final = 8
 _MAX_BODY_PARTS: Final = 32
 
 
-class DeliveryFailed(RequestRefused):
+class DeliveryFailed(DqliteError):
     """The receiver did not acknowledge a request. The reason never quotes the receiver or the URL."""
 
     FIELDS = ("state", "reason")

@@ -89,7 +89,7 @@ def test_a_block_fails_if_its_transaction_was_lost_in_an_inner_block(
 
 
 def test_an_interrupted_commit_leaves_the_connection_in_autocommit(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def interrupted(_transaction: object) -> None:
+    async def interrupted(*_arguments: object) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt), transaction.atomic():
