@@ -25,7 +25,7 @@ from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import DriverSession, ParameterValues, open_session
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.statements import raise_if_several_statements
-from dqlite_py.client.tracing import implicit_begin_sql, trace_statement
+from dqlite_py.client.tracing import trace_statement
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
 from dqlite_py.pb.sql_pb2 import Function
@@ -239,7 +239,6 @@ class Connection(ConnectionProperties):
                 self.session = database.open_session(given)
             else:
                 self.session = open_session(url_settings(database, given))
-            self.session.begin_sql = implicit_begin_sql(given.get("isolation_level"))
             _connect_or_close(self.session)
         self._progress_handler: tuple[Callable[[], Any], int] | None = None  # with its interval
         self.row_factory: RowFactory | None = None
@@ -323,7 +322,6 @@ class Connection(ConnectionProperties):
         if level is None and not self.session.autocommit and self.in_transaction:
             self.commit()
         self.session.autocommit, self.session.isolation_level = level is None, level
-        self.session.begin_sql = implicit_begin_sql(value)
 
     @property
     def closed(self) -> bool:
@@ -465,15 +463,21 @@ class Connection(ConnectionProperties):
             backup.drop_internal_tables(path)
             yield path
 
-    def set_trace_callback(self, callback: Callable[[str], Any] | None) -> None:
-        """Call ``callback`` with the text of each statement and its parameter values; None disables it.
+    def set_trace_callback(self, callback: Callable[[str], Any] | None, *, expanded: bool = False) -> None:
+        """Call ``callback`` with the text of each statement, as it was written; None disables it.
 
-        As in ``sqlite3``, an exception in the callback does not affect the statement.
+        With ``expanded``, the callback works as in ``sqlite3``: parameter values replace the
+        placeholders, and an exception in the callback does not affect the statement.
         """
         functions, category = self.session.functions, sqlite3.SQLITE_LIMIT_LENGTH
 
-        def trace(sql: str, parameters: Any = ()) -> None:
-            if callback is not None and not functions.is_repeating:
+        def trace(sql: str, *chunks: Any) -> None:
+            if callback is None or functions.is_repeating:
+                return
+            if not expanded:
+                callback(sql)
+                return
+            for parameters in chunks or [()]:
                 trace_statement(callback, functions.limits.get(category, SQLITE_LIMITS[category]), sql, parameters)
 
         self.session.trace = trace
@@ -597,9 +601,7 @@ def call_factory(
     factory: Callable[..., Connection] = given.pop("factory", Connection)
     passed = {key: value for key, value in keywords.items() if key in {*POSITIONAL_ARGUMENTS, "autocommit"}}
     if factory is Connection or _takes_session(factory, (name, *arguments), passed):
-        session = opener(given)
-        session.begin_sql = implicit_begin_sql(given.get("isolation_level"))
-        return open_connection(session, factory)
+        return open_connection(opener(given), factory)
     own = {key: value for key, value in keywords.items() if key not in passed}
     target = Target(name)
     target.open_session = lambda settings: opener({**own, **settings})

@@ -73,8 +73,8 @@ class DriverSession:
         self.servers = servers
         self.app_functions: Any = None  # registry of Python functions; embedded sessions only
         self.functions = ConnectionFunctions(partial(_query_committed, settings, servers))
-        self.trace: Callable[..., None] = _no_trace  # is called with each statement, and its parameters if any
-        self.begin_sql = "BEGIN "  # how the trace shows an implicit BEGIN
+        self.trace: Callable[..., None] = _no_trace  # is called with each statement, and its chunks of parameters
+        self.begin_sql = "BEGIN"  # how the trace shows an implicit BEGIN
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
         self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
         self.session_state.is_read_only = settings.mode == "ro"
@@ -638,8 +638,7 @@ class DriverSession:
         begins = not self.in_transaction and self._should_begin(verb, chunks[0].sql)
         if begins:
             self.trace(self.begin_sql)
-        for chunk in chunks:
-            self.trace(chunk.sql, chunk)
+        self.trace(chunks[0].sql, *chunks)
         try:
             if self.in_transaction or begins:
                 result = await self._in_transaction(chunks)
@@ -985,7 +984,7 @@ async def _query_committed(
     return await (await session.execute(sql, (), consistency)).fetch()
 
 
-def _no_trace(_sql: str, _parameters: object = ()) -> None:
+def _no_trace(_sql: str, *_parameters: object) -> None:
     """The default trace callback, which does nothing."""
 
 

@@ -133,6 +133,13 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             self._dqlite.isolation_level = _driver_isolation_level(level)
             self._dqlite_remember_level(level)
 
+    def set_trace_callback(self, trace_callback: Callable[[str], Any] | None) -> None:
+        """Call ``trace_callback`` with each statement and the values of its parameters."""
+        if _remote(self) is None:
+            _LocalConnection.set_trace_callback(self, trace_callback)
+        else:
+            self._dqlite.set_trace_callback(trace_callback, expanded=True)
+
     def _dqlite_remember_level(self, level: str | None) -> None:
         from dqlite_py.client.tracing import implicit_begin_sql
 
@@ -254,7 +261,7 @@ _forward(
     Connection,
     "__enter__ __exit__ blobopen commit create_aggregate create_collation create_function create_window_function "
     "deserialize enable_load_extension getconfig getlimit interrupt iterdump load_extension rollback serialize "
-    "set_authorizer set_progress_handler set_trace_callback setconfig setlimit",
+    "set_authorizer set_progress_handler setconfig setlimit",
     "autocommit in_transaction text_factory total_changes",
 )
 _forward(Cursor, "close execute executemany executescript", "lastrowid rowcount")

@@ -431,19 +431,26 @@ def test_limits_apply_only_to_the_statements_of_their_connection(connection: Any
             assert_same(connection, model, sql, COMMIT)
 
 
-def test_the_trace_has_the_values_of_parameters_and_no_internal_statements(connect: Opener) -> None:  # noqa: F811
+def test_an_expanded_trace_has_the_values_and_no_internal_statements(connect: Opener) -> None:  # noqa: F811
     traces: list[list[str]] = [[], []]
-    with closing(sqlite3.connect(":memory:", isolation_level="EXCLUSIVE")) as model:
-        for end, trace in zip((connect(isolation_level="EXCLUSIVE"), model), traces, strict=True):
+    with closing(sqlite3.connect(":memory:")) as model:
+        for end, trace in zip((connect(), model), traces, strict=True):
             end.execute("CREATE TABLE t(a)")
             register_functions(end)
-            end.set_trace_callback(trace.append)
+            end.set_trace_callback(trace.append, **({} if end is model else {"expanded": True}))
             for _ in range(2):
                 end.execute("SELECT ?2, '?', ?, ?1 AS a$b -- ?", ("it's", b"\0", 0.5))
                 end.execute("SELECT :a, @b, size(:a)", {"a": None, "b": -1})
             end.executemany("INSERT INTO t VALUES (size(?))", [(1,), (2,)])
             end.commit()
-    assert traces[0] == traces[1]
+    assert traces[0] == [text.strip() for text in traces[1]]
+
+
+def test_the_default_trace_reveals_no_values(connection: Any) -> None:
+    trace: list[str] = []
+    connection.set_trace_callback(trace.append)
+    connection.executemany("INSERT INTO t VALUES (?)", [("secret",), ("another",)])
+    assert trace == ["BEGIN", "INSERT INTO t VALUES (?)"]
 
 
 def test_serialize_returns_a_database_that_sqlite3_can_load(connection: Any) -> None:
