@@ -10,13 +10,8 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.sql_http.json_codec import (
-    BLOB_ARRAY_CHUNK_BYTES,
-    JsonWriter,
-    RowsWriter,
-    expand_blob_arrays,
-    parse_statements,
-)
+from dqlite_py.api.sql_http.json_codec import JsonWriter, RowsWriter, parse_statements
+from dqlite_py.api.sql_http.long_values import SLICE_CHARS
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
@@ -129,12 +124,26 @@ def test_pretty_is_the_same_in_more_lines(rows: list[Any], associative: bool) ->
 def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
     blobs = [bytes(range(256)) * times for times in (1, 64, 65, 500)]
     result = RowsWriter(JsonWriter(pretty=pretty, blob_array=True), COLUMNS, associative=False)
-    text = result.encode_rows([[1, blob] for blob in blobs]) + result.encode_end({})
-    chunks = list(expand_blob_arrays(text))
-    assert max(map(len, chunks[1:])) <= 4 * BLOB_ARRAY_CHUNK_BYTES
-    found = json.loads(b"".join(chunks))["values"]
+    chunks = [*result.encode_rows_in_parts([[1, blob] for blob in blobs]), result.encode_end({})]
+    assert max(map(len, chunks)) <= 4 * SLICE_CHARS
+    text = b"".join(chunks)
+    found = json.loads(text)["values"]
     assert [bytes(numbers) for _, numbers in found] == blobs
     assert text.count(b"\n") < 100  # a line per byte would block the event loop
+
+
+@pytest.mark.parametrize("associative", [False, True])
+@pytest.mark.parametrize("blob_array", [False, True])
+@pytest.mark.parametrize("pretty", [False, True])
+def test_encoding_in_parts_does_not_change_the_output(pretty: bool, blob_array: bool, associative: bool) -> None:
+    text = "".join(map(chr, range(256))) + "Infinity null \u2028\U0001f600"
+    rows = [[text * 200, bytes(range(256)) * 200, text, 1], [1e999, b"a" * 64, b"b" * 65, None], ["", b"", "", 0]]
+    # An associative row loses the first of two columns with one name.
+    columns = [*(pb.Column(name=name) for name in "aba"), pb.Column(name="c", declared_type="BOOLEAN")]
+    writer = JsonWriter(pretty=pretty, blob_array=blob_array)
+    whole, in_parts = (RowsWriter(writer, columns, associative=associative) for _ in range(2))
+    for _ in range(2):
+        assert b"".join(in_parts.encode_rows_in_parts(rows)) == whole.encode_rows(rows)
 
 
 def test_no_number_is_lost() -> None:

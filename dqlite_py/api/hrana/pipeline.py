@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step
 from dqlite_py.api.hrana.session import HranaSession, control_verb
+from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.client import exceptions, statements
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.http.web import BodyReadError
@@ -23,7 +24,6 @@ from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS, split_statements
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
 VALUES_PER_TIME_SLICE: Final = 2000
-SLICE_CHARS: Final = 48 << 10  # of texts and blobs encoded at once; a multiple of 3, for base64
 STEP_WORK: Final = 10  # a request or step takes as long as this many values
 MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
 STATEMENTS_PER_SPLIT: Final = 500
@@ -212,9 +212,8 @@ async def _write_slice(rows: list[tuple[Any, ...]], output: Output, row_format: 
 
 async def _write_long_value(value: str | bytes, output: Output) -> None:
     output.add(_encode_value(value[:0]).removesuffix('"}'))
-    for start in range(0, len(value), SLICE_CHARS):
-        part = value[start : start + SLICE_CHARS]
-        output.add(encode_basestring(part)[1:-1] if isinstance(part, str) else _encode_blob(part))
+    for part in encode_string_in_parts(value):
+        output.add(part if isinstance(value, str) else part.rstrip("="))  # as in ``_encode_blob``
         await output.pause(VALUES_PER_TIME_SLICE)
     output.add('"}')
 

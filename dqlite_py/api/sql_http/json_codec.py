@@ -8,13 +8,12 @@ columns declared as such. Integers keep all 64 bits.
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import re
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ import orjson
 
 from dqlite_py import sqltext
 from dqlite_py.api.sql_http import script_parser
+from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.transaction_control import parse_transaction_control
@@ -39,13 +39,12 @@ _DATES: Final = frozenset({"date", "datetime", "timestamp"})
 _MAX_UNIX_SECONDS: Final = 10**12
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?")
 _MAX_CACHED_HEAD_CHARS: Final = 1000  # total length of the column names and types
-BLOB_ARRAY_CHUNK_BYTES: Final = 16 << 10
-# Pretty output puts each byte on its own line, which is slow and blocks other requests.
-MAX_PRETTY_BLOB_BYTES: Final = 64
-# Precedes the hex digits of a long blob; random, so no text contains it.
-_LONG_BLOB_MARKER: Final = secrets.token_hex()
-_LONG_BLOB_PREFIX: Final = f'"{_LONG_BLOB_MARKER}'.encode()
-_NUMBERS: Final = [b"%d" % number for number in range(256)]
+# A longer text or blob is encoded separately from its row. Pretty output also shows a longer array of
+# bytes on one line, because a line for each byte is slow and blocks other requests.
+MAX_SHORT_VALUE_CHARS: Final = 64
+# Precedes the number of a long value in its placeholder; random, so no text contains it.
+_PLACEHOLDER_MARKER: Final = secrets.token_hex()
+_PLACEHOLDER_PREFIX: Final = f'"{_PLACEHOLDER_MARKER}'.encode()
 _INFINITE: Final = {"Infinity": "9e999", "-Infinity": "-9e999"}
 # The quantifiers are possessive; otherwise backtracking would cost 100 bytes per character of a
 # string.
@@ -197,28 +196,9 @@ def _blob_to_base64(value: Any) -> str:
     return base64.b64encode(value).decode()
 
 
-def _blob_to_array(value: Any, max_bytes: int = BLOB_ARRAY_CHUNK_BYTES) -> list[int] | str:
+def _blob_to_array(value: Any) -> list[int]:
     assert isinstance(value, bytes)
-    return list(value) if len(value) <= max_bytes else _LONG_BLOB_MARKER + value.hex()
-
-
-def expand_blob_arrays(text: bytes) -> Iterator[bytes]:
-    """Yield the JSON ``text`` in chunks, with long blobs converted to arrays of byte values.
-
-    Encoding a long blob as an array in one step would hold the GIL for too long. The JSON encoder
-    therefore writes a placeholder: a string with a random prefix and the blob in hex. This function
-    converts those placeholders to arrays, one chunk at a time.
-    """
-    before, *rest = text.split(_LONG_BLOB_PREFIX)
-    yield before
-    for part in rest:
-        digits, _, after = part.partition(b'"')
-        start = b"["
-        for at in range(0, len(digits), 2 * BLOB_ARRAY_CHUNK_BYTES):
-            data = binascii.unhexlify(digits[at : at + 2 * BLOB_ARRAY_CHUNK_BYTES])
-            yield start + b",".join(map(_NUMBERS.__getitem__, data))
-            start = b","
-        yield b"]" + after
+    return list(value)
 
 
 class JsonWriter:
@@ -230,8 +210,8 @@ class JsonWriter:
 
     def __init__(self, *, pretty: bool, blob_array: bool) -> None:
         self._pretty = pretty
-        listed = partial(_blob_to_array, max_bytes=MAX_PRETTY_BLOB_BYTES) if pretty else _blob_to_array
-        self._encode_blob = listed if blob_array else _blob_to_base64
+        self._blob_array = blob_array
+        self._encode_blob = _blob_to_array if blob_array else _blob_to_base64
         self._encode = json.JSONEncoder(
             ensure_ascii=False,
             separators=(",", ": " if pretty else ":"),
@@ -261,6 +241,42 @@ class JsonWriter:
         ``depth`` is the nesting level of the array. Each row is an array of values or, if column
         ``names`` are given, an object with those keys.
         """
+        if self._pretty and self._blob_array:  # see MAX_SHORT_VALUE_CHARS
+            return b"".join(self.encode_rows_in_parts(rows, names, depth))
+        return self._encode_rows(rows, names, depth)
+
+    def encode_rows_in_parts(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> Iterator[bytes]:
+        """Yield the result of ``encode_rows`` in parts, whose size does not depend on that of the values.
+
+        The rows are encoded with a placeholder for each long value, which is then expanded lazily.
+        """
+        long_values: list[str | bytes] = []
+
+        def shorten(value: Any) -> Any:
+            if not isinstance(value, str | bytes) or len(value) <= MAX_SHORT_VALUE_CHARS:
+                return value
+            long_values.append(value)
+            return f"{_PLACEHOLDER_MARKER}{len(long_values) - 1}"
+
+        short_rows = [list(map(shorten, row)) for row in rows]
+        before, *rest = self._encode_rows(short_rows, names, depth).split(_PLACEHOLDER_PREFIX)
+        yield before
+        for part in rest:
+            number, _, after = part.partition(b'"')
+            yield from self._encode_long_value(long_values[int(number)])
+            yield after
+
+    def _encode_long_value(self, value: str | bytes) -> Iterator[bytes]:
+        if self._blob_array and isinstance(value, bytes):
+            for start in range(0, len(value), SLICE_CHARS):
+                yield (b"," if start else b"[") + orjson.dumps(list(value[start : start + SLICE_CHARS]))[1:-1]
+            yield b"]"
+        else:
+            yield b'"'
+            yield from map(str.encode, encode_string_in_parts(value))
+            yield b'"'
+
+    def _encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
         shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
         if self._pretty:
             lines = (self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown)
@@ -270,7 +286,7 @@ class JsonWriter:
             infinite = {float(name): orjson.Fragment(text) for name, text in _INFINITE.items()}
             if not infinite.keys().isdisjoint(chain.from_iterable(rows)):
                 finite = [[infinite.get(value, value) for value in row] for row in rows]
-                return self.encode_rows(finite, names, depth)
+                return self._encode_rows(finite, names, depth)
         return text[1:-1]
 
 
@@ -298,6 +314,7 @@ class RowsWriter:
             if declared == "boolean" or declared in _DATES
         ]
         self._associative = associative
+        self._keys = self._names if associative else ()
         self._has_started = False
 
     def encode_rows(self, rows: Sequence[Sequence[Any]]) -> bytes:
@@ -307,12 +324,22 @@ class RowsWriter:
         """
         if not rows:
             return b""
+        before, rows = self._prepare(rows)
+        return before + self._writer.encode_rows(rows, self._keys, self.RESULT_DEPTH + 1)
+
+    def encode_rows_in_parts(self, rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
+        """Yield the result of ``encode_rows`` in parts of bounded size. ``rows`` must not be empty."""
+        before, rows = self._prepare(rows)
+        yield before
+        yield from self._writer.encode_rows_in_parts(rows, self._keys, self.RESULT_DEPTH + 1)
+
+    def _prepare(self, rows: Sequence[Sequence[Any]]) -> tuple[bytes, Sequence[Sequence[Any]]]:
+        """Return the JSON that precedes the next rows, and the rows with booleans and dates converted."""
         if self._converters:
             rows = [self._convert(row) for row in rows]
         before = b"," if self._has_started else f"{self._head(rows[0])}[".encode()
         self._has_started = True
-        names = self._names if self._associative else ()
-        return before + self._writer.encode_rows(rows, names, self.RESULT_DEPTH + 1)
+        return before, rows
 
     def encode_end(self, extra_fields: Mapping[str, Any]) -> bytes:
         """Return the JSON that closes the result, with extra fields such as "time" and "error"."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.api.sql_http.error_messages import not_run_message, outcome_unknown_message, refusal_message
-from dqlite_py.api.sql_http.json_codec import RowsWriter, expand_blob_arrays, get_json_writer
+from dqlite_py.api.sql_http.json_codec import RowsWriter, get_json_writer
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
@@ -24,6 +24,9 @@ JSON_UTF8_CONTENT_TYPE: Final = f"{JSON_CONTENT_TYPE}; charset=utf-8"
 JSON_HEADERS: Final = [("content-type", JSON_UTF8_CONTENT_TYPE)]
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a shorter response is sent in one write
 RESULTS_PER_TIME_SLICE: Final = 1000  # then the writer yields to the event loop
+ROWS_PER_TIME_SLICE: Final = 1000
+LARGE_ROWS_BYTES: Final = 256 << 10  # larger rows are encoded in parts; a query's chunks are half as large
+VALUES_PER_TIME_SLICE: Final = 2000  # of such rows
 BASIC_AUTH_CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
 MISSING_PARAMETERS_MESSAGE: Final = (
     'the statement has parameters but no values: put the statement and its values in one array, as in [["SELECT ?", 1]]'
@@ -121,10 +124,10 @@ class ResultsWriter:
         self.writes_in_flight = 0  # results that depend on the write in flight
         self.has_written = False
         self.has_error = False  # SQLite has rejected a statement
+        self._is_inside_row = False  # the response may end in the middle of a row
         self._response = response
         self._options = options
-        self._blobs_as_arrays = options.is_enabled("blob_array")
-        self._writer = get_json_writer(pretty=options.is_enabled("pretty"), blob_array=self._blobs_as_arrays)
+        self._writer = get_json_writer(pretty=options.is_enabled("pretty"), blob_array=options.is_enabled("blob_array"))
         self._has_timings = options.is_enabled("timings")
         self._started_s = time.perf_counter()
         self._count = 0
@@ -154,35 +157,55 @@ class ResultsWriter:
             del described["error_v2" if self._options.error_format == "v1" else "error"]
         await self.add_result({**described, **(fields or {})})
 
-    async def add_rows(self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]) -> None:
-        """Add a result whose rows are all in memory."""
-        writer = self.new_rows_writer(columns)
-        await self.write(self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields))
+    async def add_rows(
+        self, columns: Iterable[pb.Column], rows: Sequence[Any], size_bytes: int, fields: Mapping[str, Any]
+    ) -> None:
+        """Add a result whose rows are all in memory. ``size_bytes`` is their size in the gRPC response."""
+        if size_bytes <= LARGE_ROWS_BYTES and len(rows) <= ROWS_PER_TIME_SLICE:
+            writer = self._new_rows_writer(columns)
+            text = self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields)
+            await self._response.write(text)
+        else:
+            writer = await self.begin_rows(columns)
+            await self.write_rows(writer, rows, size_bytes)
+            await self.end_rows(writer, fields)
 
     async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Start the result of a query whose rows are streamed, and return an encoder for the rows.
+        """Start a result whose rows are streamed, and return the encoder for ``write_rows`` and ``end_rows``."""
+        await self._response.write(self._begin_result().encode())
+        return self._new_rows_writer(columns)
 
-        Pass the encoder's output to ``write``.
-        """
-        await self.write(self._begin_result().encode())
-        return self.new_rows_writer(columns)
-
-    def new_rows_writer(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Return an encoder for a result with these columns."""
+    def _new_rows_writer(self, columns: Iterable[pb.Column]) -> RowsWriter:
         return RowsWriter(self._writer, columns, associative=self._options.is_enabled("associative"))
 
-    async def write(self, text: bytes) -> None:
-        """Write encoded JSON to the response.
-
-        With the URL option `blob_array`, long blobs are converted to arrays of byte values on the
-        way.
-        """
-        if not self._blobs_as_arrays:
-            await self._response.write(text)
-            return
-        for chunk in expand_blob_arrays(text):
-            await self._response.write(chunk)
+    async def write_rows(self, writer: RowsWriter, rows: Sequence[Any], size_bytes: int) -> None:
+        """Write the next rows in time slices. ``size_bytes`` is their size in the gRPC response."""
+        is_large = size_bytes > LARGE_ROWS_BYTES
+        slice_rows = max(1, VALUES_PER_TIME_SLICE // len(rows[0])) if is_large and rows else ROWS_PER_TIME_SLICE
+        for start in range(0, len(rows), slice_rows):
+            if is_large:
+                await self._write_parts(writer.encode_rows_in_parts(rows[start : start + slice_rows]))
+            else:
+                await self._response.write(writer.encode_rows(rows[start : start + slice_rows]))
             await asyncio.sleep(0)
+
+    async def _write_parts(self, parts: Iterable[bytes]) -> None:
+        self._is_inside_row = True
+        for part in parts:
+            if self._response.buffer(part):
+                await self._response.flush()
+                await asyncio.sleep(0)
+        self._is_inside_row = False
+
+    async def end_rows(self, writer: RowsWriter, fields: Mapping[str, Any]) -> None:
+        """Close a streamed result, adding ``fields``.
+
+        If ``write_rows`` was cancelled in the middle of a row, the JSON cannot be closed. This method
+        then aborts the response by raising BodyReadError.
+        """
+        if self._is_inside_row:
+            raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, "the query was interrupted while a large row was sent")
+        await self._response.write(writer.encode_end(fields))
 
     def timing_fields(self, started_s: float) -> dict[str, float]:
         """Return ``{"time": seconds since started_s}`` if the URL has the option `timings`, and

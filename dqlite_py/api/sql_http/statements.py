@@ -39,7 +39,6 @@ READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 UNBATCHABLE_PATTERN: Final = statement_pattern(r"(?:pragma|vacuum)\b")
 _CHANGES_ROWS: Final = statement_pattern(r"(?:insert|replace|update|delete|with)\b")
 MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
-ROWS_PER_TIME_SLICE: Final = 1000  # then the encoder yields to the event loop
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
 DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``try_request_on_empty_database``
@@ -255,12 +254,11 @@ class HttpStatementRunner:
         if result.packed_rows:
             writer = await self._results.begin_rows(result.columns)
             for packed in result.packed_rows:
-                await self._results.write(writer.encode_rows(_unpack_rows(packed)))
-                await asyncio.sleep(0)
-            await self._results.write(writer.encode_end(timing))
+                await self._results.write_rows(writer, _unpack_rows(packed), len(packed))
+            await self._results.end_rows(writer, timing)
         elif result.columns:  # the statement has RETURNING
             rows = [[_value(value) for value in row.values] for row in result.rows]
-            await self._results.add_rows(result.columns, rows, timing)
+            await self._results.add_rows(result.columns, rows, result.ByteSize(), timing)
         else:
             fields: dict[str, Any] = {}
             if result.last_insert_rowid:
@@ -372,13 +370,9 @@ class HttpStatementRunner:
         )
 
     async def _add_rows(self, response: pb.QueryResponse, started_s: float) -> None:
-        rows = _unpack_rows(response.packed_rows) if response.packed_rows else ()
-        if len(rows) <= ROWS_PER_TIME_SLICE:
-            await self._results.add_rows(response.columns, rows, self._results.timing_fields(started_s))
-            return
-        stream = _RowStream(self._results)
-        await stream.write_chunk(response)
-        await stream.end(self._results.timing_fields(started_s))
+        packed = response.packed_rows
+        rows = _unpack_rows(packed) if packed else ()
+        await self._results.add_rows(response.columns, rows, len(packed), self._results.timing_fields(started_s))
 
     # --- databases --------------------------------------------------------------------------
     async def _call_creating_database(self, path: str, request: Any) -> Any:
@@ -482,11 +476,10 @@ class _RowStream:
                 return
             self._results.observe_version(chunk.version)
             self._writer = await self._results.begin_rows(chunk.columns)
-        if chunk.packed_rows:
-            rows = _unpack_rows(chunk.packed_rows)
-            for at in range(0, len(rows), ROWS_PER_TIME_SLICE):
-                await self._results.write(self._writer.encode_rows(rows[at : at + ROWS_PER_TIME_SLICE]))
-                await asyncio.sleep(0)
+        if packed := chunk.packed_rows:
+            rows, size_bytes = _unpack_rows(packed), len(packed)
+            del packed  # a copy, and the client may be slow
+            await self._results.write_rows(self._writer, rows, size_bytes)
         if chunk.HasField("error"):
             self.stream_error = chunk.error.message
 
@@ -494,7 +487,7 @@ class _RowStream:
         """Close the result, adding ``fields`` and any error that interrupted the rows."""
         assert self._writer is not None
         broken = {"error": self.stream_error} if self.stream_error else {}
-        await self._results.write(self._writer.encode_end(broken | fields))
+        await self._results.end_rows(self._writer, broken | fields)
 
 
 def _unpack_rows(rows: bytes) -> tuple[tuple[Any, ...], ...]:
