@@ -53,6 +53,23 @@ def test_an_invalid_change_is_refused(follower: str, method: str, path: str, bod
     assert (response.status, bool(response.error)) == (status, True)
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "status"),
+    [
+        *(("POST", "/leader", 307), ("DELETE", "/remove", 307), ("POST", "/promote", 307)),
+        *(("POST", path, 301) for path in ("/db/execute", "/db/request", "/db/load", "/boot")),
+    ],
+)
+def test_a_redirect_cannot_turn_a_change_into_a_successful_get(
+    cluster: Cluster, follower: str, method: str, path: str, status: int
+) -> None:
+    leader, path = cluster.wait_leader().address.client, f"{path}?redirect"
+    response = send_request(follower, path, ["SELECT 1"], method)
+    assert (response.status, response.headers["location"]) == (status, f"http://{leader}{path}")
+    if status == 301:
+        assert send_request(leader, path).status == 405
+
+
 def test_a_follower_takes_a_snapshot_and_makes_the_leader_step_down(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     follower = next(member for member in cluster.members if member is not leader)

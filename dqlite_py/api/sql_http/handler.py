@@ -405,7 +405,7 @@ async def _confirm_leader(context: _RequestContext) -> None:
         raise GrpcError(Code.DEADLINE_EXCEEDED, text) from None
 
 
-async def _redirect_to_leader(context: _RequestContext) -> bool:
+async def _redirect_to_leader(context: _RequestContext, http_status: int = 301) -> bool:
     """Redirect the client to the leader if this member is a follower and the URL has the option
     `redirect`.
 
@@ -418,7 +418,7 @@ async def _redirect_to_leader(context: _RequestContext) -> bool:
         return False
     leader = await cluster_info.find_leader(context.run)
     location = f"{leader['api_addr']}{context.request.path}?{context.request.query}"
-    await context.response.send_error(301, f"the leader is at {location}", [("location", location)])
+    await context.response.send_error(http_status, f"the leader is at {location}", [("location", location)])
     return True
 
 
@@ -453,7 +453,8 @@ async def _change(change: Callable[[InProcessRpcCaller, bytes], Awaitable[None]]
     except BodyTooLarge as error:
         await context.response.send_error(413, f"{error}: send only the member's id")
         return
-    if not await _redirect_to_leader(context):
+    # Clients follow a 301 with GET, and GET /leader succeeds without changing anything.
+    if not await _redirect_to_leader(context, http_status=307):
         await change(context.run, body)
         await context.send_json({})
 
