@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,41 @@ def test_each_waiting_writer_is_refused_after_its_own_busy_timeout(
                 await holder.give_up()
                 assert not (await insert(member, 2, 0, interactive=interactive)).HasField("error")
         assert (await query(leader, "SELECT b FROM t"))[0] == [2] * 4
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("has_users", [False, True])
+def test_a_retry_joins_the_end_of_the_queue_but_users_take_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_users: bool
+) -> None:
+    """The limit in docs/limits.md: without users, later arrivals can overtake a writer indefinitely."""
+    current_user: ContextVar[str] = ContextVar("user")
+
+    def tenant_of(_caller: Caller | None, database: str) -> Tenant:
+        return Tenant(current_user.get() if has_users else "", database)
+
+    monkeypatch.setattr("dqlite_py.sql.transactions.tenant_of", tenant_of)
+    order: list[str] = []
+
+    async def hold(member: SimReplica, user: str, arrival_s: float, hold_s: float) -> None:
+        current_user.set(user)
+        await asyncio.sleep(arrival_s)
+        transaction = SimTransaction(member)
+        for _ in range(12):  # as the driver does for a busy timeout of one minute
+            if (await transaction.begin(connection=pb.Connection(busy_timeout_ms=5000))).open:
+                order.append(user)
+                await asyncio.sleep(hold_s)
+                await transaction.give_up()
+                return
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await asyncio.sleep(1)  # a new leader holds back transactions
+        # Two transactions arrive shortly before each retry, and hold the lock until after the next.
+        later = [hold(leader, "bob", 4.5 + 5 * (number // 2), 2.5) for number in range(8)]
+        await asyncio.gather(hold(leader, "bob", 0, 6), hold(leader, "ann", 0.1, 0), *later)
+        assert order.index("ann") == (2 if has_users else 9)
 
     play_sql(tmp_path, scene)
 
