@@ -84,6 +84,13 @@ class SpareSegmentPool:
         """
         if self._ready is not None or self._closed:
             return False
+        try:
+            return self._zero_chunk()
+        finally:
+            if self._closed:  # ``close`` ran meanwhile; dropping the last reference closes the file
+                self._ready = self._in_progress = None
+
+    def _zero_chunk(self) -> bool:
         path = self._directory
         try:
             grown = self._in_progress = self._in_progress or self._begin()
