@@ -157,4 +157,5 @@ async function main() {
   client.close();
 }
 
-main();
+// The library's lease timers outlive close(), and would keep the process alive for a minute.
+main().then(() => process.stdout.write('', () => process.exit()));
