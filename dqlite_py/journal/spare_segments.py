@@ -82,8 +82,6 @@ class SpareSegmentPool:
         Each call writes and syncs ``step_bytes``. Raises DiskFailed. After DiskFull, the part that
         was already zeroed becomes a shorter spare, and the call may be retried.
         """
-        if self._ready is not None or self._closed:
-            return False
         try:
             return self._zero_chunk()
         finally:
@@ -91,6 +89,8 @@ class SpareSegmentPool:
                 self._ready = self._in_progress = None
 
     def _zero_chunk(self) -> bool:
+        if self._ready is not None or self._closed:
+            return False
         path = self._directory
         try:
             grown = self._in_progress = self._in_progress or self._begin()
