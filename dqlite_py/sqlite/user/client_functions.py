@@ -56,7 +56,7 @@ class Kind(IntEnum):
 
 
 class Method(IntEnum):
-    """What a call asks the client to run, numbered as in the protocol."""
+    """The kinds of callback that a client runs, numbered as in the protocol."""
 
     CALL = 0
     STEP = 1
