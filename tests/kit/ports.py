@@ -22,7 +22,10 @@ def free_ports(lowest: int = LOWEST_PORT, highest: int = HIGHEST_PORT) -> Iterat
     """Yield distinct ports of 127.0.0.1 that were free a moment ago.
 
     Concurrent users whose servers may stop listening for a while need separate ranges.
+    ``KIT_PORTS=LOWEST-HIGHEST`` replaces the range of all calls in a process.
     """
+    if reserved := os.environ.get("KIT_PORTS"):
+        lowest, highest = map(int, reserved.split("-"))
     # Each xdist worker gets its own range, because a port looks free until its server has started.
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))

@@ -50,6 +50,11 @@ class ComponentProcess:
         self._revivals = 0
         self._running: subprocess.Popen[bytes] | None = None
 
+    @property
+    def pid(self) -> int | None:
+        """The process id, or None unless the process runs."""
+        return self._running.pid if self._running is not None and self._running.poll() is None else None
+
     def start(self) -> None:
         with self.log.open("ab") as output:
             self._running = subprocess.Popen(
