@@ -1,5 +1,6 @@
 """The command line of the benchmarks, which bench/README.md describes.
 
+- ``kubernetes``: Kubernetes' load on three members of this server and of etcd, interleaved.
 - ``run``: throughput and cost of three members of this server and of etcd, interleaved.
 - ``growth``: operations on many keys, and their effect on concurrent small requests.
 - ``sql``: SQL throughput compared with plain sqlite3.
@@ -21,17 +22,18 @@ import platform
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from bench import fast_paths, growth, links, over_http, products, rewind, sql, sql_peers, transfers
+from bench import fast_paths, growth, kubernetes, links, over_http, products, rewind, sql, sql_peers, transfers
 from bench.calls import REPETITIONS, call_report
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
+from bench.kubernetes_cluster import Objects
 from bench.plots import can_plot, write_plots
-from bench.profiling import ProfiledLoad, profile_report
+from bench.profiling import KUBERNETES, ProfiledLoad, profile_report
 from bench.pysyncobj_peer import measure as measure_pysyncobj
 from bench.report import Result, failures, markdown
 from bench.scenarios import (
@@ -182,6 +184,9 @@ def write_report(results: Result, directory: Path) -> None:
     elif "growth" in results:
         stem += "-growth"
         text = growth.markdown(results)
+    elif "kubernetes" in results and "rounds" not in results:
+        stem += "-kubernetes"
+        text = kubernetes.markdown(results)
     else:
         plots = write_plots(results, directory, stem) if can_plot() else []
         if not can_plot():
@@ -192,17 +197,22 @@ def write_report(results: Result, directory: Path) -> None:
     print(text)
 
 
+def require_known(flag: str, given: str, known: Sequence[str]) -> None:
+    """Raise CannotMeasure if a flag's comma-separated values are not all in ``known``."""
+    if unknown := set(given.split(",")) - set(known):
+        raise CannotMeasure(f"{flag}: unknown value {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
+
+
+def chosen_products(arguments: argparse.Namespace) -> list[Product]:
+    """Return the products that the command line selects. Raises CannotMeasure."""
+    require_known("--products", arguments.products, products.NAMES)
+    return products.select_products(arguments.products, arguments.python, arguments.earlier)
+
+
 def run(arguments: argparse.Namespace) -> int:
-    for flag, given, known in (
-        ("--only", arguments.only, SCENARIOS),
-        ("--products", arguments.products, products.NAMES),
-    ):
-        unknown = set(given.split(",")) - set(known)
-        if unknown:
-            log_progress(f"{flag}: unknown value {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
-            return 2
     try:
-        chosen = products.select_products(arguments.products, arguments.python, arguments.earlier)
+        require_known("--only", arguments.only, SCENARIOS)
+        chosen = chosen_products(arguments)
     except CannotMeasure as error:
         log_progress(str(error))
         return 2
@@ -212,6 +222,26 @@ def run(arguments: argparse.Namespace) -> int:
     finally:  # an interrupted run still reports its partial results
         write_report(results, arguments.out)
     return 1 if failures(results) else 0
+
+
+def run_kubernetes(arguments: argparse.Namespace) -> int:
+    try:
+        chosen = chosen_products(arguments)
+    except CannotMeasure as error:
+        log_progress(str(error))
+        return 2
+    writers = [int(count) for count in arguments.writers.split(",")]
+    plan = kubernetes.Plan(writers, arguments.seconds, Objects(arguments.objects, arguments.bytes))
+    results = result_header(f"{arguments.rounds} rounds of {plan}")
+    results |= {"titles": products.titles(chosen), "kubernetes": {}}
+    try:
+        for number in range(arguments.rounds):
+            for product in chosen[:: -1 if number % 2 else 1]:
+                work = partial(kubernetes.measure_round, product, plan, results, log_progress)
+                run_recording_failure(product.name, "Kubernetes' load", results, work)
+    finally:
+        write_report(results, arguments.out)
+    return 1 if results["failed"] else 0
 
 
 def run_sql(arguments: argparse.Namespace) -> int:
@@ -321,7 +351,7 @@ def run_report(arguments: argparse.Namespace) -> int:
 
 def run_profile(arguments: argparse.Namespace) -> int:
     try:
-        load = ProfiledLoad(arguments.kind, arguments.concurrency, arguments.seconds)
+        load = ProfiledLoad(arguments.kind, arguments.concurrency, arguments.seconds, arguments.follower)
         text = profile_report(Dqlite(), load, arguments.rows)
     except FAILURES as error:
         log_progress(f"no profile: {error}")
@@ -337,15 +367,8 @@ def run_calls(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
-    subparser.set_defaults(command=run)
-    subparser.add_argument("--rounds", type=int, default=3)
-    subparser.add_argument("--seconds", type=float, default=3.0, help="duration of each load")
-    subparser.add_argument("--concurrency", default="1,16,64,256")
-    subparser.add_argument("--idle-seconds", type=float, default=8.0)
-    subparser.add_argument("--kills", type=int, default=5, help="number of leader kills in the failover scenario")
-    subparser.add_argument("--check-load", default="l", choices=["s", "m", "l", "xl"])
-    subparser.add_argument("--products", default=",".join(products.NAMES))
+def add_product_arguments(subparser: argparse.ArgumentParser, default: str) -> None:
+    subparser.add_argument("--products", default=default, help=f"any of {','.join(products.NAMES)}")
     subparser.add_argument(
         "--python",
         type=Path,
@@ -354,6 +377,43 @@ def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
         help="another interpreter with the server's packages, also measured; may be repeated",
     )
     subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
+
+
+def add_object_arguments(subparser: argparse.ArgumentParser) -> None:
+    default = Objects()
+    subparser.add_argument("--objects", type=int, default=default.number, help="number of Kubernetes objects")
+    subparser.add_argument("--bytes", type=int, default=default.size_bytes, help="size of each object, 3000 to 30000")
+
+
+def add_kubernetes_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_kubernetes)
+    subparser.add_argument("--rounds", type=int, default=5)
+    subparser.add_argument("--seconds", type=float, default=4.0, help="duration of each load")
+    subparser.add_argument("--writers", default="1,16,64", help="numbers of concurrent writers, comma-separated")
+    add_object_arguments(subparser)
+    add_product_arguments(subparser, "dqlite,etcd-newer")
+    subparser.add_argument("--out", type=Path, default=results)
+
+
+def add_profile_arguments(subparser: argparse.ArgumentParser) -> None:
+    subparser.set_defaults(command=run_profile)
+    subparser.add_argument("--kind", choices=(*KINDS, KUBERNETES), default="put")
+    subparser.add_argument("--concurrency", type=int, default=64)
+    subparser.add_argument("--seconds", type=float, default=10.0)
+    subparser.add_argument("--follower", action="store_true", help="sample a follower instead of the leader")
+    subparser.add_argument("--rows", type=int, default=20)
+    subparser.add_argument("--out", type=Path)
+
+
+def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run)
+    subparser.add_argument("--rounds", type=int, default=3)
+    subparser.add_argument("--seconds", type=float, default=3.0, help="duration of each load")
+    subparser.add_argument("--concurrency", default="1,16,64,256")
+    subparser.add_argument("--idle-seconds", type=float, default=8.0)
+    subparser.add_argument("--kills", type=int, default=5, help="number of leader kills in the failover scenario")
+    subparser.add_argument("--check-load", default="l", choices=["s", "m", "l", "xl"])
+    add_product_arguments(subparser, ",".join(products.NAMES))
     subparser.add_argument("--only", default=",".join(SCENARIOS), help="scenarios, comma-separated")
     subparser.add_argument("--out", type=Path, default=results)
 
@@ -403,6 +463,7 @@ def build_parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
+    add_kubernetes_arguments(commands.add_parser("kubernetes", help="compare Kubernetes' load with etcd"), results)
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
     subparser = commands.add_parser("sql", help="compare SQL with plain sqlite3 and write a report")
     subparser.set_defaults(command=run_sql)
@@ -436,13 +497,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.set_defaults(command=run_report)
     subparser.add_argument("file", type=Path)
     subparser.add_argument("--out", type=Path, default=results)
-    subparser = commands.add_parser("profile", help="sample the leader under load (needs py-spy)")
-    subparser.set_defaults(command=run_profile)
-    subparser.add_argument("--kind", choices=KINDS, default="put")
-    subparser.add_argument("--concurrency", type=int, default=64)
-    subparser.add_argument("--seconds", type=float, default=10.0)
-    subparser.add_argument("--rows", type=int, default=20)
-    subparser.add_argument("--out", type=Path)
+    add_profile_arguments(commands.add_parser("profile", help="sample the leader under load (needs py-spy)"))
     subparser = commands.add_parser("calls", help="count the calls between a request and its response")
     subparser.set_defaults(command=run_calls)
     subparser.add_argument("--way", default="", help="print each call of one request path, such as put")

@@ -20,12 +20,16 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench import counters
 from bench.failures import CannotMeasure
+from bench.kubernetes import summarize
+from bench.kubernetes_cluster import Objects, generator_program, load_generator, tls_cluster
 from bench.measure import TICKS_PER_S, run_load
 from bench.scenarios import WARM_UP_CALLS, WARM_UP_S, fill, leader_first
 from bench.wire import WRITES
@@ -33,7 +37,9 @@ from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
 from tests.kit.products import Product
 
 Result = dict[str, Any]
+LoadRunner = Callable[[float], Result]  # runs for some seconds, and returns "done" and "per_s"
 
+KUBERNETES = "kubernetes"
 SAMPLES_PER_S = 200
 PERF_SAMPLES_PER_S = 499
 GRACE_S = 30.0
@@ -54,11 +60,12 @@ LIBRARIES = {
 
 
 class ProfiledLoad(NamedTuple):
-    """The load that the leader is under while it is profiled."""
+    """The load on the cluster, and whether a follower is profiled instead of the leader."""
 
     kind: str
     concurrency: int
     seconds: float
+    follower: bool = False
 
 
 @dataclass(frozen=True)
@@ -176,11 +183,32 @@ def find_py_spy() -> str:
     return found
 
 
-def run_under_load(command: Sequence[str], leader: ServerProcess, workload: ProfiledLoad) -> Result:
+@contextmanager
+def warm_cluster(product: Product, workload: ProfiledLoad) -> Iterator[tuple[Cluster, LoadRunner]]:
+    """Yield three members that have their keys, and a function that runs the load on them."""
+    if workload.kind != KUBERNETES:
+        with Cluster(product) as cluster:
+            leader = cluster.start().wait_leader()
+            fill(leader.client)
+            run_load([leader], "put", WARM_UP_CALLS, WARM_UP_S)
+            yield cluster, partial(run_load, [leader], workload.kind, workload.concurrency)
+        return
+    program = generator_program(build=True)
+    with tls_cluster(product) as cluster, load_generator(program, cluster.start(), Objects()) as generator:
+
+        def run(seconds: float) -> Result:
+            sample = summarize([generator.run(writers=workload.concurrency, seconds=seconds)])
+            return {"done": sample["updates"], "per_s": sample["per_s"]}
+
+        run(WARM_UP_S)
+        yield cluster, run
+
+
+def run_under_load(command: Sequence[str], run: LoadRunner, workload: ProfiledLoad) -> Result:
     """Run a profiler command that exits by itself, under a load that lasts slightly longer."""
     process = subprocess.Popen(list(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
-        found = run_load([leader], workload.kind, workload.concurrency, workload.seconds + 1)
+        found = run(workload.seconds + 1)
         output, _ = process.communicate(timeout=GRACE_S)
     except subprocess.TimeoutExpired:
         raise CannotMeasure(f"{command[0]} did not end within {GRACE_S} s") from None
@@ -193,11 +221,11 @@ def run_under_load(command: Sequence[str], leader: ServerProcess, workload: Prof
 
 
 def python_profile(
-    spy: str, leader: ServerProcess, workload: ProfiledLoad, scratch: Path
+    spy: str, member: ServerProcess, run: LoadRunner, workload: ProfiledLoad, scratch: Path
 ) -> tuple[CpuProfile, Counter[str], float]:
     """Return the py-spy profile, each thread's microseconds per request, and the request rate."""
-    out, revision = scratch / "stacks", leader.client.revision()
-    before = thread_times_s(leader.pid)
+    out, revision = scratch / "stacks", member.client.revision()
+    before = thread_times_s(member.pid)
     command = [
         spy,
         "record",
@@ -205,12 +233,12 @@ def python_profile(
         "--threads",
         f"--rate={SAMPLES_PER_S}",
         f"--duration={max(1, round(workload.seconds))}",
-        f"--pid={leader.pid}",
+        f"--pid={member.pid}",
         f"--output={out}",
     ]
-    found = run_under_load(command, leader, workload)
-    after = thread_times_s(leader.pid)
-    done = leader.client.revision() - revision if workload.kind in WRITES else found["done"]
+    found = run_under_load(command, run, workload)
+    after = thread_times_s(member.pid)
+    done = member.client.revision() - revision if workload.kind in WRITES else found["done"]
     if not done or not out.exists():
         raise CannotMeasure("no call succeeded, or py-spy wrote nothing")
     us = {thread: 1e6 * (s - before.get(thread, 0.0)) / done for thread, s in after.items()}
@@ -222,7 +250,7 @@ def python_profile(
     return build_profile(samples, us), threads, found["per_s"]
 
 
-def perf_library_shares(leader: ServerProcess, workload: ProfiledLoad, scratch: Path) -> list[tuple[str, float]]:
+def perf_library_shares(pid: int, run: LoadRunner, workload: ProfiledLoad, scratch: Path) -> list[tuple[str, float]]:
     """Return the share of each shared library in percent; raise CannotMeasure without perf."""
     if shutil.which("perf") is None:
         raise CannotMeasure("perf is not installed (Debian: apt install linux-perf)")
@@ -233,12 +261,12 @@ def perf_library_shares(leader: ServerProcess, workload: ProfiledLoad, scratch: 
         "--event=cpu-clock",
         f"--freq={PERF_SAMPLES_PER_S}",
         f"--output={data}",
-        f"--pid={leader.pid}",
+        f"--pid={pid}",
         "--",
         "sleep",
         str(workload.seconds),
     ]
-    run_under_load(record, leader, workload)
+    run_under_load(record, run, workload)
     done = subprocess.run(
         ["perf", "report", f"--input={data}", "--stdio", "--no-children", "--sort=dso"],
         capture_output=True,
@@ -280,25 +308,23 @@ def product_functions(profile: CpuProfile) -> list[tuple[StackFrame, float]]:
 
 
 def profile_report(product: Product, workload: ProfiledLoad, rows: int) -> str:
-    """Profile the leader of three members, which gets all the load, and return a Markdown report.
+    """Profile one of three members, and return a Markdown report.
 
+    Kubernetes' load goes to all members, and any other load only to the leader.
     Raises CannotMeasure without py-spy. Without perf, the report omits the machine code view.
     """
     spy = find_py_spy()
-    with tempfile.TemporaryDirectory(prefix="profile-") as directory, Cluster(product) as cluster:
-        cluster.start()
+    with tempfile.TemporaryDirectory(prefix="profile-") as directory, warm_cluster(product, workload) as (cluster, run):
         members, scratch = leader_first(cluster), Path(directory)
-        leader = members[0]
-        fill(leader.client)
-        run_load([leader], "put", WARM_UP_CALLS, WARM_UP_S)
+        leader, member = members[0], members[1 if workload.follower else 0]
         before = counters.read_counters(cluster, leader)
-        plain = run_load([leader], *workload)
+        plain = run(workload.seconds)
         after = counters.read_counters(cluster, leader)
         pids = list(cluster.pids().values())
         costs = counters.costs_per_call(before, after, plain["done"], workload.kind, pids)
-        profile, threads, watched_per_s = python_profile(spy, leader, workload, scratch)
+        profile, threads, watched_per_s = python_profile(spy, member, run, workload, scratch)
         try:
-            shares = perf_library_shares(leader, workload, scratch)
+            shares = perf_library_shares(member.pid, run, workload, scratch)
         except CannotMeasure as error:
             shares, why = [], f"By library: {error}."
     figures = (
@@ -307,7 +333,8 @@ def profile_report(product: Product, workload: ProfiledLoad, rows: int) -> str:
         f" call, {1e3 * costs['cpu_s_per_1000']:.0f} µs for all three members; other processes took"
         f" {costs['others_cpu_percent']} % of the machine. The tables describe the run with py-spy."
     )
-    lines = [f"# Profile of the leader: {workload.kind}, c={workload.concurrency}", "", figures, ""]
+    role = "a follower" if workload.follower else "the leader"
+    lines = [f"# Profile of {role}: {workload.kind}, c={workload.concurrency}", "", figures, ""]
     total: Any = sum(threads.values()) or 1.0
     lines += short_table("thread", threads.most_common(rows), total)
     lines += table("package", profile.self_by_package, profile.cumulative_by_package, rows)

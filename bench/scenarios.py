@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 
 from bench import counters, h2load
-from bench.failures import CannotMeasure
+from bench.failures import CannotMeasure, Violation
 from bench.measure import GRACE_S, idle_cpu_percent, rss_mb, run_load
 from bench.wire import KEY_COUNT, VALUE_BYTES, WRITES, rotating_key
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -27,6 +27,7 @@ from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.etcdctl import command
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, WaitTimeout, run
 from tests.kit.products import Product
+from tests.kit.toolchains import NotBuilt
 
 Result = dict[str, Any]
 LogProgress = Callable[[str], None]
@@ -35,7 +36,7 @@ Generator = Callable[[Sequence[ServerProcess], str, int, float], Result]
 GENERATORS: dict[str, Generator] = {"rotating": run_load, "h2load": h2load.run}
 KINDS = ("put", "txn", "range", "serializable")
 # Errors of a failing server or tool. Any other exception is a bug in the benchmark.
-FAILURES = (CannotMeasure, RpcFailed, WaitTimeout, OSError, grpc.RpcError, TimeoutError)
+FAILURES = (CannotMeasure, Violation, NotBuilt, RpcFailed, WaitTimeout, OSError, grpc.RpcError, TimeoutError)
 
 FILL_KEYS_PER_TXN = 100
 WARM_UP_S = 0.5

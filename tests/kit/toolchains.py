@@ -37,8 +37,8 @@ def cache() -> Path:
     return Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
 
 
-def go_program(sources: str, package: str, *, build: bool, tags: str = "") -> Path:
-    """Return the binary of ``package``, as the module in ``sources`` (below tests/interop) pins it.
+def go_program(sources: str, package: str, *, build: bool, tags: str = "", beside: Path = INTEROP) -> Path:
+    """Return the binary of ``package``, as the module in ``sources`` (below ``beside``) pins it.
 
     ``tags`` are build tags, separated by commas; the cache does not tell them apart.
     Raises NotBuilt when go is missing, or it is not in the cache and ``build`` is false.
@@ -48,7 +48,7 @@ def go_program(sources: str, package: str, *, build: bool, tags: str = "") -> Pa
         env = {**os.environ, "GOFLAGS": f"-mod=readonly -buildvcs=false -tags={tags}"}
         _run(["go", "build", "-o", "program", package], folder, env)
 
-    return built("go", sources, package, make, build=build) / "program"
+    return built("go", sources, package, make, build=build, beside=beside) / "program"
 
 
 def node_folder(sources: str, *, build: bool) -> Path:

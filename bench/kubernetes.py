@@ -1,0 +1,148 @@
+"""Kubernetes' load on three members of each product: the headline benchmark.
+
+Every round starts a new cluster of each product, so that no background work of one product runs
+during a load on another.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from bench.counters import machine_cpu_s
+from bench.failures import CannotMeasure
+from bench.kubernetes_cluster import CLIENTS, LoadGenerator, Objects, generator_program, load_generator, tls_cluster
+from bench.kubernetes_history import History
+from bench.measure import cpu_s
+from bench.report import Result, format_cell, peer_among, ratio_to_peer
+from tests.kit.processes import Cluster
+from tests.kit.products import Product
+
+WARM_UP_S: Final = 0.5
+WARM_UP_WRITERS: Final = 16
+# Row label, key in a sample, and decimal digits.
+METRICS: Final = (
+    ("Updates/s", "per_s", 0),
+    ("p50 latency, ms", "p50_ms", 1),
+    ("p99 latency, ms", "p99_ms", 1),
+    ("p50 watch latency, ms", "watch_p50_ms", 1),
+    ("p99 watch latency, ms", "watch_p99_ms", 1),
+    ("CPU time per update, µs", "cpu_us", 0),
+)
+DETAILS: Final = (
+    ("CPU time of the leader per update, µs", "leader_cpu_us", 0),
+    ("CPU time of the load generator per update, µs", "generator_cpu_us", 0),
+    ("CPU use of other processes, %", "others_percent", 0),
+)
+
+
+class Plan(NamedTuple):
+    """The loads of one round: each number of writers runs for ``seconds``."""
+
+    writers: Sequence[int]
+    seconds: float
+    objects: Objects = Objects()
+
+    def __str__(self) -> str:
+        return (
+            f"{self.seconds:g} s per load, {self.objects.number:,} objects of {self.objects.size_bytes:,} bytes,"
+            f" {CLIENTS} clients with one watch each, mutual TLS"
+        )
+
+
+def summarize(histories: Sequence[History]) -> dict[str, float]:
+    """Return the rate and the latencies of checked histories. Raises CannotMeasure if they have no write.
+
+    The watch latency is the time from sending an update to receiving its event.
+    """
+    writes = [write for history in histories for write in history.get("writes", [])]
+    if not writes:
+        raise CannotMeasure("no update was acknowledged")
+    sent_ms = {write["version"][0]: write["sent_ms"] for write in writes}
+    events = [event for history in histories for event in history.get("events", [])]
+    sample = {"updates": len(writes), "per_s": round(len(writes) / sum(history["seconds"] for history in histories), 1)}
+    for prefix, latencies in (
+        ("", sorted(write["done_ms"] - write["sent_ms"] for write in writes)),
+        ("watch_", sorted(event["received_ms"] - sent_ms[event["version"][0]] for event in events)),
+    ):
+        for percent in (50, 99):
+            sample[f"{prefix}p{percent}_ms"] = round(latencies[len(latencies) * percent // 100], 2)
+    return sample
+
+
+def measure_load(cluster: Cluster, generator: LoadGenerator, writers: int, seconds: float) -> dict[str, float]:
+    """Run one load, and return its rate, its latencies and the CPU time of all processes."""
+    leader = cluster.wait_leader()
+
+    def read_clocks() -> list[float]:
+        members_s = sum(cpu_s(member.pid) for member in cluster.members)
+        others_s = machine_cpu_s() - members_s - cpu_s(generator.pid) - time.process_time()
+        return [members_s, cpu_s(leader.pid), cpu_s(generator.pid), others_s, time.monotonic()]
+
+    before = read_clocks()
+    history = generator.run(writers=writers, seconds=seconds)
+    *spent_s, others_s, elapsed_s = (new - old for new, old in zip(read_clocks(), before, strict=True))
+    sample = summarize([history])
+    for name, used_s in zip(("cpu_us", "leader_cpu_us", "generator_cpu_us"), spent_s, strict=True):
+        sample[name] = round(1e6 * used_s / sample["updates"], 1)
+    sample["others_percent"] = max(0, round(100 * others_s / (elapsed_s * (os.cpu_count() or 1))))
+    return sample
+
+
+def measure_round(product: Product, plan: Plan, results: Result, log: Callable[[str], None]) -> None:
+    """Measure a new cluster, and add a round to ``results``. The round is empty if this raises.
+
+    Raises CannotMeasure if a request fails, Violation if a check fails, and NotBuilt without Go.
+    """
+    rounds = results.setdefault("kubernetes", {}).setdefault(product.name, [])
+    rounds.append({})
+    program, samples = generator_program(build=True), {}
+    with tls_cluster(product) as cluster, load_generator(program, cluster.start(), plan.objects) as generator:
+        generator.run(writers=WARM_UP_WRITERS, seconds=min(plan.seconds, WARM_UP_S))
+        for writers in plan.writers:
+            samples[str(writers)] = measure_load(cluster, generator, writers, plan.seconds)
+            log(f"{product.name}: Kubernetes' load, writers={writers}: {samples[str(writers)]}")
+        generator.verify()
+    rounds[-1] = samples
+
+
+def table(
+    rounds: dict[str, list[Result]], titles: dict[str, str], metrics: Sequence[tuple[str, str, int]]
+) -> list[str]:
+    """Return a Markdown table with each product's medians over its rounds, and the ratios to etcd."""
+    peer = peer_among(rounds)
+    compared = [name for name in rounds if name != peer and peer in rounds]
+    ratios = ["ratio"] if len(compared) == 1 else [f"ratio of {titles[name]}" for name in compared]
+    columns = [*(titles[name] for name in rounds), *ratios]
+    lines = [f"| | writers | {' | '.join(columns)} |", "|---|" + "---:|" * (1 + len(columns))]
+    loads = dict.fromkeys(writers for own in rounds.values() for samples in own for writers in samples)
+    for label, key, digits in metrics:
+        for number, writers in enumerate(loads):
+            series = {name: [samples.get(writers, {}).get(key) for samples in own] for name, own in rounds.items()}
+            cells = ["" if number else label, writers, *(format_cell(values, digits) for values in series.values())]
+            for name in compared:
+                ratio = ratio_to_peer(series[name], series[peer])
+                cells.append("-" if ratio is None else f"{ratio:.2f}")
+            lines.append(f"| {' | '.join(cells)} |")
+    return lines
+
+
+def markdown(results: Result) -> str:
+    """Format the results as a Markdown report."""
+    note = (
+        "Values are medians of the rounds. A ratio is the median of each round's ratio to etcd. The watch latency is"
+        " the time from sending an update to receiving its event. CPU time is the sum over the three members."
+    )
+    lines = [
+        f"# Kubernetes' load, {results['when']}",
+        "",
+        f"`{results['command']}` on {results['machine']}: {results['settings']}.",
+        note,
+    ]
+    for metrics in (METRICS, DETAILS):
+        lines += ["", *table(results["kubernetes"], results["titles"], metrics)]
+    if results["failed"]:
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
+    return "\n".join(lines) + "\n"
