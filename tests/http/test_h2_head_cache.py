@@ -94,3 +94,29 @@ def test_an_uncached_head_is_validated_every_time() -> None:
     for _ in range(3):
         with pytest.raises(MalformedHeaders):
             reader.parse(bad)
+
+
+def test_requests_of_grpc_go_share_a_head_although_their_timeouts_differ() -> None:
+    reader = RequestHeadParser()
+    first, second = (
+        reader.parse((*PSEUDO, (b"grpc-timeout", timeout), (b"client-api-version", b"3.6")))
+        for timeout in (b"33998664u", b"33975483u")
+    )
+    assert first is second
+    assert first.fields == ((b"grpc-timeout", b"34000m"), (b"client-api-version", b"3.6"))
+
+
+@pytest.mark.parametrize(
+    ("sent", "parsed"),
+    [
+        (b"1000000u", b"1000m"),
+        (b"1000001u", b"1010m"),
+        (b"9999999u", b"10000m"),
+        (b"10000001u", b"10100m"),
+        (b"99999999u", b"100000m"),
+        *((same, same) for same in (b"999999u", b"00999999u", b"99999999n", b"123456789u", b"1234_567u", b"1234567m")),
+    ],
+)
+def test_only_long_timeouts_are_rounded_and_never_down(sent: bytes, parsed: bytes) -> None:
+    head = RequestHeadParser().parse((*PSEUDO, (b"x-other", sent), (b"grpc-timeout", sent)))
+    assert head.fields == ((b"x-other", sent), (b"grpc-timeout", parsed))
