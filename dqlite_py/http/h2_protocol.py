@@ -38,6 +38,7 @@ SLICE_BYTES = 64 * 1024  # of input per time slice; larger slices batch better
 THROTTLED_SLICE_BYTES = 1024  # for a throttled peer, or one whose handlers wait to start
 THROTTLE_CHECK_BYTES = 4 * 1024  # within a slice, throttling is checked at this interval
 TENANT_SLICE_BYTES = 2 * 1024  # while other clients are active
+DEFERRED_PING_S = 5.0  # the longest delay of a PING acknowledgement; see ``H2Connection.on_ping``
 LINGER_S = 1.0
 MAX_LINGER_BYTES = 1024 * 1024  # of input that is discarded while closing
 
@@ -112,6 +113,7 @@ class H2Protocol(asyncio.Protocol):
         self._closing_since_s: float | None = None
         self._has_queued_data = False  # response data waits for flow control
         self._pinged_s: float | None = None
+        self._deferred_ping_timer: asyncio.TimerHandle | None = None
 
     # --- callbacks from asyncio -------------------------------------------------------------------
 
@@ -223,12 +225,19 @@ class H2Protocol(asyncio.Protocol):
         more = at < len(data) and self._transport is not None and not connection.is_closed
         self._unread, self._unread_at = (data, at) if more else (b"", 0)
         self._is_processing = False
+        if connection.has_deferred_ping and self._deferred_ping_timer is None and self._transport is not None:
+            self._deferred_ping_timer = self.loop.call_later(DEFERRED_PING_S, self._acknowledge_deferred_ping)
         if self._sender.encoded_bytes or self._needs_flush:
             self._needs_flush = False
             self._flush()
         if not (more or self._reading) and self._sender.is_writable:
             self._resume_reading()
         return more
+
+    def _acknowledge_deferred_ping(self) -> None:
+        self._deferred_ping_timer = None
+        self.connection.acknowledge_deferred_ping()
+        self._flush()
 
     def eof_received(self) -> bool:
         """Close the connection, because a client that sends nothing more cannot complete requests.
@@ -261,6 +270,8 @@ class H2Protocol(asyncio.Protocol):
         self._transport = None
         if self._lingering is not None:
             self._lingering.on_connection_lost()
+        if self._deferred_ping_timer is not None:
+            self._deferred_ping_timer.cancel()
         self._connections.remove(self)
         self.connection.fail(ErrorCode.NO_ERROR, "the connection is closed")
         self.connection.data_to_send()

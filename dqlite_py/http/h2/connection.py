@@ -24,6 +24,9 @@ HEADER_BOMB_FACTOR = 4  # a header list this many times over the limit is treate
 MAX_FRAME_BYTES = 16_384  # larger frames would let one stream delay the others
 MAX_REMEMBERED_RESETS = 10_000  # one leader change can end this many streams at once
 MAX_REMEMBERED_ID_GAPS = 100
+# The payload of the PING with which grpc-go estimates the bandwidth-delay product; see ``on_ping``.
+BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+BDP_SAMPLE_BYTES = 128 * 1024  # of response data, after which that PING is acknowledged
 _COMPLETE_HEADERS = [frames.HEADERS, frames.END_HEADERS]
 _FINAL_DATA = [frames.DATA, frames.END_STREAM]
 
@@ -83,6 +86,8 @@ class H2Connection:
         self._resets = FrameRateLimiter(limits.reset_rate, "reset streams", *shared)
         self._settings_frames = FrameRateLimiter(limits.settings_frame_rate, "SETTINGS frames", *shared)
         self._pings = PingPolicy(limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes)
+        self.has_deferred_ping = False  # the owner must call ``acknowledge_deferred_ping`` soon
+        self._bdp_sample_bytes = 0  # response data that the peer has confirmed since that PING
         self.sender = FrameSender(limits.max_output_bytes, self._empty_frames, self._pings)
         self.data_to_send = self.sender.data_to_send
         self.streams: dict[int, H2Stream] = {}
@@ -217,6 +222,12 @@ class H2Connection:
     def send_ping(self, payload: bytes) -> None:
         """Send a PING frame; ``payload`` must be eight bytes long."""
         self.sender.send_control_frame(frames.encode_ping(payload, acknowledges=False))
+
+    def acknowledge_deferred_ping(self) -> None:
+        """Acknowledge the PING frame that ``on_ping`` has deferred, if there is one."""
+        if self.has_deferred_ping and not self.is_closed:
+            self.has_deferred_ping = False
+            self.sender.send_control_frame(frames.encode_ping(BDP_PING, acknowledges=True))
 
     def announce_shutdown(self) -> None:
         """Start a graceful shutdown with a GOAWAY that asks the peer to open no more streams.
@@ -426,13 +437,24 @@ class H2Connection:
         self.send_queued_data()
 
     def on_ping(self, payload: bytes, *, acknowledges: bool) -> None:
-        """Acknowledge a PING frame. A peer that pings too often is disconnected."""
+        """Acknowledge a PING frame. A peer that pings too often is disconnected.
+
+        grpc-go sends ``BDP_PING`` whenever it receives data and has no such PING outstanding. A
+        prompt acknowledgement would therefore add a round trip to every response and watch event.
+        The client uses the PING only to size its receive window, so the acknowledgement is deferred
+        until response data is queued, ``BDP_SAMPLE_BYTES`` have been delivered, another PING
+        arrives, or the owner calls ``acknowledge_deferred_ping``.
+        """
         self._empty_frames.charge(self.last_received_s)
         if acknowledges:
             self._handler.on_ping_ack(payload)
             return
         self._pings.on_ping(self.last_received_s, streams=bool(self.streams))
-        self.sender.send_control_frame(frames.encode_ping(payload, acknowledges=True))
+        self.acknowledge_deferred_ping()
+        if payload == BDP_PING and not self.sender.queued_bytes:
+            self.has_deferred_ping, self._bdp_sample_bytes = True, 0
+        else:
+            self.sender.send_control_frame(frames.encode_ping(payload, acknowledges=True))
 
     def on_goaway(self, code: int) -> None:
         """Count the client's GOAWAY frame against the frame rate limit, and otherwise ignore it.
@@ -455,6 +477,9 @@ class H2Connection:
             self.sender.connection_window += increment
             if self.sender.connection_window > frames.MAX_WINDOW_BYTES:
                 raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
+            self._bdp_sample_bytes += increment
+            if self._bdp_sample_bytes >= BDP_SAMPLE_BYTES or self.sender.queued_bytes:
+                self.acknowledge_deferred_ping()
         elif stream_id > self.last_stream_id or not stream_id & 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of an idle stream")
         if self.sender.ready_streams:
