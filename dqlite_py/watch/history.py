@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -116,15 +116,15 @@ class HistoryReader:
             session, (watch_filter.key, watch_filter.range_end), first_id, end_id, limit=limit
         )
 
-    def previous_key_value(self, session: SqlConnection, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
-        """Return the KeyValue of ``key`` just before ``revision``, or None if the key was absent.
+    def previous_key_value(self, session: SqlConnection, key: bytes, revision: int) -> bytes | None:
+        """Return the serialized KeyValue of ``key`` just before ``revision``, or None if the key was absent.
 
         The result is also None if compaction has deleted that version (etcd behaviour).
         """
         row = store.fetch_first_row(session, _PREVIOUS, (key, revision << MAIN_REVISION_SHIFT))
         if row is None or row[0] & TOMBSTONE_BIT:
             return None
-        return kv_pb2.KeyValue.FromString(_stored_event(row).encoded_kv)
+        return _stored_event(row).encoded_kv
 
 
 def _stored_event(row: tuple[Any, ...]) -> StoredEvent:
@@ -200,12 +200,16 @@ def read_event_chunk(
     span: tuple[int, int],
     max_bytes: int,
     prev_kv_floor: int,
+    *,
+    is_watched: Callable[[bytes], object] | None = None,
 ) -> EventChunk:
     """Read about ``max_bytes`` of watch events from the key history.
 
     ``span`` is the first and the last revision to read. A revision is never split, so the result
     can exceed ``max_bytes`` by one revision. Events at or below the revision ``prev_kv_floor`` do
     not include the key's previous value. Raises Compacted if the first revision has been compacted.
+
+    Events whose key fails the test ``is_watched`` are left out, but count toward ``max_bytes``.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
@@ -220,12 +224,15 @@ def read_event_chunk(
             current = revision
         if kind in watch_filter.excluded_types:
             continue
+        if is_watched is not None and not is_watched(key):
+            size += len(encoded)
+            continue
         plain = _encode_event(kind, encoded)
         full = plain if watch_filter.with_prev_kv else None
         if watch_filter.with_prev_kv and created != revision > prev_kv_floor:
             previous = history.previous_key_value(session, key, revision)
             if previous is not None:
-                full = _encode_event(kind, encoded, encode_message_field(_PREV_KV_TAG, previous.SerializeToString()))
+                full = _encode_event(kind, encoded, encode_message_field(_PREV_KV_TAG, previous))
         changes.append(_new(EncodedEvent, (revision, key, kind, plain, full)))
         size += len(full or plain)
     return EventChunk(changes, last + 1)

@@ -48,9 +48,12 @@ from dqlite_py.watch.watcher_index import WatcherGroup, WatcherIndex
 T = TypeVar("T")
 
 MAX_INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
+MAX_INLINE_BACKLOG = 128  # fewer undelivered revisions than this are read there in several steps
 PROGRESS_JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
 PROGRESS_SLOTS = 16  # slots per progress interval; the streams of one slot are notified together
 STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
+_ALL_KEYS = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END)
+_ALL_KEYS_WITH_PREV_KV = _ALL_KEYS._replace(with_prev_kv=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,26 +234,20 @@ class WatchHub:
             self._header = encode_message_field(HEADER_TAG, head.SerializeToString())
         return self._header
 
-    async def read_events(
-        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, catching_up: bool
-    ) -> EventChunk:
-        """Read about ``max_bytes`` of watch events from the revisions ``first`` to ``last``.
+    async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
+        """Read about ``max_bytes`` of events from the revisions ``first`` to ``last``, for a lagging watcher.
 
         A read of only a few revisions runs directly on the event loop, so no new revision can
         arrive during the read. Without this, a lagging watcher might never catch up under constant
         writes.
 
-        ``catching_up`` says that the events are for a lagging watcher. It affects the previous
-        values (``prev_kv``) in events at or below the compact revision. A lagging watcher never
-        gets those values. An up-to-date watcher gets them as long as their rows exist, because etcd
-        delivers events before it compacts.
+        Events at or below the compact revision have no previous value (``prev_kv``).
         """
         machine = self.machine
 
         def query(session: SqlConnection) -> EventChunk:
-            prev_kv_floor = machine.compact_revision if catching_up else NEVER_COMPACTED
             span = (first, last)
-            return read_event_chunk(session, self._history, watch_filter, span, max_bytes, prev_kv_floor)
+            return read_event_chunk(session, self._history, watch_filter, span, max_bytes, machine.compact_revision)
 
         return await self._read(query, last - first)
 
@@ -311,7 +308,8 @@ class WatchHub:
                 await self._dispatch_next_chunk()
                 if self._progress_requests:
                     self._send_requested_progress()
-                await asyncio.sleep(0)
+                if self.delivered_revision < self.machine.revision:
+                    await asyncio.sleep(0)
             self._new_revision.clear()
             self._is_idle = True
             await self._new_revision.wait()
@@ -330,8 +328,7 @@ class WatchHub:
             self.delivered_revision = last
             return
         try:
-            watch_filter = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END, with_prev_kv=self._prev_kv_watchers > 0)
-            chunk = await self.read_events(watch_filter, first, last, CHUNK_BYTES, catching_up=False)
+            chunk = await self._read_new_events(first, last)
         except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:
@@ -341,6 +338,28 @@ class WatchHub:
             self._mark_all_unsynced(first, last)
         else:
             await asyncio.sleep(READ_RETRY_DELAY_S)
+
+    async def _read_new_events(self, first: int, last: int) -> EventChunk:
+        """Read the next chunk of the revisions ``first`` to ``last`` for the synced watchers.
+
+        The events have previous values as long as those rows exist, because etcd delivers events
+        before it compacts.
+
+        A read on the event loop skips the keys that have no watcher on this member. A read on a
+        thread cannot, because watchers may be added before it returns.
+        """
+        history = self._history
+        all_keys = _ALL_KEYS_WITH_PREV_KV if self._prev_kv_watchers else _ALL_KEYS
+        is_inline = last - first < MAX_INLINE_BACKLOG
+        span = (first, min(last, first + MAX_INLINE_REVISIONS - 1) if is_inline else last)
+        is_watched = self._index.groups_for_key if is_inline else None
+
+        def query(session: SqlConnection) -> EventChunk:
+            return read_event_chunk(
+                session, history, all_keys, span, CHUNK_BYTES, NEVER_COMPACTED, is_watched=is_watched
+            )
+
+        return self._replica.read_inline(query) if is_inline else await self._replica.read(query)
 
     def _dispatch_chunk(self, chunk: EventChunk) -> None:
         changes = chunk.events

@@ -335,9 +335,7 @@ class WatchHubInterface(Protocol):
     def encoded_header(self, revision: int) -> bytes:
         """Return this member's response header, encoded as a WatchResponse field."""
 
-    async def read_events(
-        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, catching_up: bool
-    ) -> EventChunk:
+    async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
         """Read one chunk of the events from revision ``first`` to ``last``."""
 
     async def read_bulk_events(
@@ -568,7 +566,7 @@ class WatchStream:
         if watch_filter.range_end and not is_special:
             bulk = await hub.read_bulk_events(watch_filter, first, hub.delivered_revision, max_bytes)
             return [bulk.data], bulk.event_count, bulk.next_revision
-        chunk = await hub.read_events(watch_filter, first, hub.delivered_revision, max_bytes, catching_up=True)
+        chunk = await hub.read_events(watch_filter, first, hub.delivered_revision, max_bytes)
         events = [change.with_prev_kv or change.without_prev_kv for change in chunk.events]
         return events, len(events), chunk.next_revision
 

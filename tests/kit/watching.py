@@ -92,10 +92,10 @@ class FakeStore:
     def read_encoded_events(self, session: Any, *_: Any) -> None:
         """Return None, so that the caller uses ``changes``: this store has no SQLite."""
 
-    def previous_key_value(self, session: Any, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
+    def previous_key_value(self, session: Any, key: bytes, revision: int) -> bytes | None:
         for change in reversed(self.all_changes):
             if change.key == key and change.revision < revision:
-                return None if change.is_delete else key_value(change)
+                return None if change.is_delete else key_value(change).SerializeToString()
         return None
 
 

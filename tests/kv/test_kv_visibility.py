@@ -11,6 +11,7 @@ from dqlite_py import errors
 from dqlite_py.kv import commands
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.history import HistoryReader
 from tests.kit.loop import run_virtual
@@ -254,7 +255,7 @@ def test_history_has_changes_in_order_with_their_previous_values(etcd: SingleEtc
         (5, b"b", 1),
     ]
     before = [history.previous_key_value(session, one.key, one.revision) for one in events]
-    assert [one and one.value for one in before] == [None, b"", None, b"2", b"1"]
+    assert [one and kv_pb2.KeyValue.FromString(one).value for one in before] == [None, b"", None, b"2", b"1"]
 
 
 @pytest.mark.parametrize(
