@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from dqlite_py.loop.promise import Promise
 from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.raft.messages import Message
 from dqlite_py.seams import Stream
@@ -15,8 +15,8 @@ from dqlite_py.seams import Stream
 RTT_BUCKETS_S = tuple(0.0001 * 2**power for power in range(16))  # the same as etcd's
 RTT_SAMPLE_COUNT = 10
 
-PeerCallResult = bytes | asyncio.Future[bytes] | Coroutine[Any, Any, bytes]
-"""The result of ``on_call``. Unlike a coroutine, bytes and a Future need no task."""
+PeerCallResult = bytes | Promise[bytes] | Coroutine[Any, Any, bytes]
+"""The result of ``on_call``. Unlike a coroutine, bytes and a Promise need no task."""
 
 PeerProbeHandler = Callable[[Stream, bytes], Coroutine[Any, Any, None]]
 """Serves a probe from a server that is not a member yet, given its stream and its first frame.

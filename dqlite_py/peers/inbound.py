@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
+from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo, PeerProbeHandler
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
@@ -144,21 +145,24 @@ class InboundConnection:
             self._reply(call_id, result)
             return
         self._calls += 1
-        if isinstance(result, asyncio.Future):
+        if isinstance(result, Promise):
             result.add_done_callback(partial(self._on_call_done, call_id))
         else:
             task = self._spawn(self._finish(call_id, result))
             if method.startswith(self._limits.bulk_methods):
                 self._bulk_tasks[call_id] = task
 
-    def _on_call_done(self, call_id: int, result: asyncio.Future[bytes]) -> None:
+    def _on_call_done(self, call_id: int, result: Promise[bytes]) -> None:
         self._calls -= 1
         if result.cancelled():
             self._fail(call_id, PeerFailed(detail="the call was cancelled"))
-        elif (error := result.exception()) is not None:
+            return
+        try:
+            payload = result.result()
+        except Exception as error:  # sent to the caller
             self._fail(call_id, error)
         else:
-            self._reply(call_id, result.result())
+            self._reply(call_id, payload)
 
     async def _finish(self, call_id: int, result: Coroutine[Any, Any, bytes]) -> None:
         try:

@@ -17,6 +17,7 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
+from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
@@ -58,12 +59,12 @@ class PendingCall:
     Once it is ``sent``, a failure leaves its outcome unknown.
     """
 
-    __slots__ = ("call_id", "deadline_s", "future", "sent")
+    __slots__ = ("call_id", "deadline_s", "response", "sent")
 
-    def __init__(self, call_id: int, deadline_s: float, future: asyncio.Future[bytes]) -> None:
+    def __init__(self, call_id: int, deadline_s: float) -> None:
         self.call_id = call_id
         self.deadline_s = deadline_s
-        self.future = future
+        self.response: Promise[bytes] = Promise()
         self.sent = False
 
 
@@ -89,12 +90,11 @@ class CallTable:
         """Register a new call; raise TooManyRequests if too many are pending."""
         if len(self._calls) >= self._limit:
             raise TooManyRequests
-        loop = asyncio.get_running_loop()
         self._last_id += 1
-        call = PendingCall(self._last_id, self._clock.now_s() + timeout_s, loop.create_future())
+        call = PendingCall(self._last_id, self._clock.now_s() + timeout_s)
         self._calls[call.call_id] = call
         if self._timer is None:
-            self._timer = loop.call_later(self._timer_s, self._expire)
+            self._timer = asyncio.get_running_loop().call_later(self._timer_s, self._expire)
         return call
 
     def discard(self, call: PendingCall) -> None:
@@ -104,14 +104,14 @@ class CallTable:
     def resolve(self, call_id: int, payload: bytes) -> None:
         """Complete a call with its response. The response to an abandoned call is ignored."""
         call = self._calls.pop(call_id, None)
-        if call is not None and not call.future.done():
-            call.future.set_result(payload)
+        if call is not None and not call.response.done():
+            call.response.set_result(payload)
 
     def fail(self, call_id: int, error: DqliteError) -> None:
         """Complete a call with an error, normally one that the peer raised."""
         call = self._calls.pop(call_id, None)
-        if call is not None and not call.future.done():
-            call.future.set_exception(error)
+        if call is not None and not call.response.done():
+            call.response.set_exception(error)
 
     def fail_all(self) -> None:
         """Fail all calls: with ConnectionLost if they were sent, otherwise with PeerUnreachable."""
@@ -133,8 +133,8 @@ class CallTable:
             self._timer = asyncio.get_running_loop().call_later(self._timer_s, self._expire)
 
     def _abandon(self, call: PendingCall, unknown: Callable[[], DqliteError]) -> None:
-        if not call.future.done():
-            call.future.set_exception(unknown() if call.sent else PeerUnreachable())
+        if not call.response.done():
+            call.response.set_exception(unknown() if call.sent else PeerUnreachable())
 
 
 class OutboundPeer:
@@ -360,7 +360,7 @@ class OutboundPeer:
             self._send_ping()  # the first write after an election needs the peer's clock
         held, self._held_calls, self._held_call_bytes = self._held_calls, [], 0
         for call, frame in held:
-            if not call.future.done():
+            if not call.response.done():
                 call.sent = self._queue.put(frame)
                 if not call.sent:
                     self._calls.fail(call.call_id, TooManyRequests())

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from dqlite_py.errors import PeerUnreachable, RequestTimeout
+from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import (
     PeerHandler,
     PeerIdentity,
@@ -223,12 +224,23 @@ class PeerTransport:
             raise PeerUnreachable
         pending = peer.start_call(method, payload, timeout_s)
         try:
-            return await pending.future
+            return await pending.response
         except (asyncio.CancelledError, RequestTimeout):
             peer.cancel_call(pending, method)
             raise
         finally:
             peer.discard_call(pending)
+
+    def start_call(self, to: int, method: str, payload: bytes, timeout_s: float) -> Promise[bytes]:
+        """Start a call as ``call`` does, but return a promise of its response, which needs no task.
+
+        Each error of ``call`` may be raised at once or fail the promise. The call cannot be
+        cancelled: it stays pending until its response, its timeout or the end of the connection.
+        """
+        peer = self._peers.get(to)
+        if peer is None:
+            raise PeerUnreachable
+        return peer.start_call(method, payload, timeout_s).response
 
     def _start(self, peer: OutboundPeer) -> None:
         self._tasks[peer.member_id] = self._spawn(peer.run())

@@ -228,16 +228,21 @@ def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
     return True
 
 
-def build_commit_notices(raft: RaftState) -> list[Message]:
+def build_commit_notices(raft: RaftState, only: int = 0) -> list[Message]:
     """Return COMMIT messages for the followers that have not been sent the commit index yet.
 
     Only followers in the REPLICATE state get one: they have, or will soon have, the entries before
     ``next``. A follower that lacks those entries ignores the COMMIT, and the next heartbeat reveals
     the gap. Other followers learn the commit index as they catch up.
+
+    If ``only`` is a member's id, no other follower gets a message.
     """
-    raft.has_unsent_commit = False
+    if not only:
+        raft.has_unsent_commit = False
     log, notices = raft.log, []
     for peer in raft.peer_ids:
+        if only and peer != only:
+            continue
         progress = raft.progress[peer]
         previous = progress.next - 1
         if progress.state is not _REPLICATE or progress.sent_commit >= min(log.committed, previous):

@@ -289,12 +289,13 @@ class RawNode(RaftState):
         self._handle(Message(MessageKind.FORGET_LEADER))
 
     # --- work for the application -----------------------------------------------------------------
-    def take_commit_notices(self) -> list[Message]:
+    def take_commit_notices(self, only: int = 0) -> list[Message]:
         """As leader, return COMMIT messages for the followers that do not know the commit index.
 
-        They may be sent immediately. See ``RawNodeConfig.defer_commit_notices``.
+        They may be sent immediately. If ``only`` is a member's id, the other followers are left for
+        a later call. See ``RawNodeConfig.defer_commit_notices``.
         """
-        return build_commit_notices(self) if self.role is Role.LEADER else []
+        return build_commit_notices(self, only) if self.role is Role.LEADER else []
 
     def take_append_messages(self) -> list[Message]:
         """Remove and return the queued append messages, so that they can be sent early.

@@ -323,6 +323,7 @@ class ReplicaComponents:
         if late and self.leadership.is_serving:  # pragma: no cover - stalled event loop
             self.counters.ticks_late += 1
         self.read_barrier.check_timeouts()
+        self.router.forwarder.release_overdue()
         self.unreachable_peers.warn_if_overdue()
         self.peer_latency.adapt_if_due()
         self.stamper.read_cluster_time()

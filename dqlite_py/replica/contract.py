@@ -282,7 +282,7 @@ class CallRouter(Protocol):
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Register ``handler`` for the peer call named ``method``."""
 
-    def serve(self, method: str, payload: bytes) -> PeerCallResult:
+    def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:

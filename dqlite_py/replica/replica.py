@@ -99,6 +99,7 @@ class Replica:
             components.tasks.unbind_task_group()
             components.driver.stop()
             components.read_barrier.fail_all(NoLeader())
+            components.router.forwarder.release_all()
             components.leadership.stop()
 
     async def wait_ready(self) -> None:

@@ -205,8 +205,9 @@ class WitnessCallRouter:
         """Register ``handler`` for the peer call named ``method``."""
         self._handlers[method] = handler
 
-    def serve(self, method: str, payload: bytes) -> PeerCallResult:
+    def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. Raises NotLeader if the call is not registered."""
+        del from_id
         handler = self._handlers.get(method)
         if handler is None:
             raise NotLeader

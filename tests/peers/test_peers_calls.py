@@ -15,6 +15,7 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
+from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import PeerCallResult, TransportLimits
 from tests.kit.loop import run_virtual
 from tests.kit.members import SimMember, running, until
@@ -32,10 +33,10 @@ def _bytes(payload: bytes) -> PeerCallResult:
     return payload
 
 
-def _future(payload: bytes) -> PeerCallResult:
-    future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-    asyncio.get_running_loop().call_later(0.01, future.set_result, payload)
-    return future
+def _promise(payload: bytes) -> PeerCallResult:
+    promise: Promise[bytes] = Promise()
+    asyncio.get_running_loop().call_later(0.01, promise.set_result, payload)
+    return promise
 
 
 def _coroutine(payload: bytes) -> PeerCallResult:
@@ -46,7 +47,7 @@ def _coroutine(payload: bytes) -> PeerCallResult:
     return answer()
 
 
-@pytest.mark.parametrize("kind", [_bytes, _future, _coroutine])
+@pytest.mark.parametrize("kind", [_bytes, _promise, _coroutine])
 def test_a_call_returns_the_handlers_result_in_each_of_its_forms(kind) -> None:  # type: ignore[no-untyped-def]
     async def main() -> None:
         _, one, two = pair()
@@ -62,7 +63,7 @@ def test_a_call_returns_the_handlers_result_in_each_of_its_forms(kind) -> None: 
 def test_calls_overtake_each_other() -> None:
     async def main() -> None:
         _, one, two = pair()
-        two.handler.answer = lambda _, method, payload: (_future if method == "slow" else _bytes)(payload)
+        two.handler.answer = lambda _, method, payload: (_promise if method == "slow" else _bytes)(payload)
         async with running(one, two):
             await one.until_connected()
             slow = asyncio.ensure_future(one.transport.call(2, "slow", b"", 1))
@@ -151,10 +152,10 @@ def test_a_call_held_for_a_connection_that_is_not_made_was_not_sent() -> None:
 def test_a_call_that_times_out_is_unknown_and_a_late_response_is_ignored() -> None:
     async def main() -> None:
         net, one, two = pair()
-        answers: list[asyncio.Future[bytes]] = []
+        answers: list[Promise[bytes]] = []
 
         def never(*_: object) -> PeerCallResult:
-            answers.append(net.loop.create_future())
+            answers.append(Promise())
             return answers[-1]
 
         two.handler.answer = never
@@ -188,8 +189,8 @@ def test_a_call_whose_connection_breaks_is_unknown() -> None:
 
 def test_pending_calls_fail_when_the_transport_stops() -> None:
     async def main() -> None:
-        net, one, two = pair()
-        two.handler.answer = lambda *_: net.loop.create_future()
+        _, one, two = pair()
+        two.handler.answer = lambda *_: Promise()
         async with running(two):
             async with running(one):
                 await one.until_connected()
@@ -205,8 +206,8 @@ def test_pending_calls_fail_when_the_transport_stops() -> None:
 
 def test_calls_in_flight_are_bounded_and_a_cancelled_call_frees_its_slot() -> None:
     async def main() -> None:
-        net, one, two = pair(limits=SMALL)
-        two.handler.answer = lambda *_: net.loop.create_future()
+        _, one, two = pair(limits=SMALL)
+        two.handler.answer = lambda *_: Promise()
         async with running(one, two):
             await one.until_connected()
             calls = [asyncio.ensure_future(one.transport.call(2, "m", b"", 1)) for _ in range(4)]

@@ -164,6 +164,17 @@ def test_log_that_does_not_match_is_caught_up_by_probing() -> None:
     assert all(leader.progress[member].state is ProgressState.REPLICATE for member in (2, 3))
 
 
+def test_a_commit_notice_for_one_follower_leaves_the_other_for_later() -> None:
+    cluster = Cluster(defer_commit_notices=True)
+    leader = cluster.elect(1)
+    leader.propose([b"x"])
+    cluster.settle()
+    assert [message.to for message in leader.take_commit_notices(3)] == [3]
+    assert leader.take_commit_notices(3) == []
+    assert leader.has_unsent_commit
+    assert [message.to for message in leader.take_commit_notices()] == [2]
+
+
 def test_a_commit_notice_is_applied_without_a_response() -> None:
     cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)

@@ -211,6 +211,38 @@ def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Pa
     run_scenario(tmp_path, scene)
 
 
+def test_a_follower_that_cannot_apply_reports_committed_writes_after_the_timeout(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, loop = leader_of(cluster), asyncio.get_running_loop()
+        follower = others_than(cluster, leader)[0]
+        await put(follower, b"k", b"old")
+        slow_down(follower, "writer", 30.0)
+        began_s = loop.time()
+        writes = [asyncio.create_task(put(follower, b"k%d" % number, b"new")) for number in range(4)]
+        await asyncio.sleep(1.0)
+        assert await get(leader, b"k3") == b"new"
+        assert not any(write.done() for write in writes)
+        writes.pop(1).cancel()
+        await asyncio.gather(*writes)
+        assert 7.0 <= loop.time() - began_s < 8.0
+        assert await get(follower, b"k3", serializable=True) is None
+
+    run_scenario(tmp_path, scene)
+
+
+def test_every_member_applies_a_forwarded_write_before_the_next_heartbeat(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        forwarding, other = others_than(cluster, leader_of(cluster))
+        for number in range(20):
+            value = b"%d" % number
+            await put(forwarding, b"k", value)
+            if number % 4 == 3:  # the last of a burst has no later entry to carry its commit
+                await asyncio.sleep(0.03)
+                assert await get(other, b"k", serializable=True) == value
+
+    run_scenario(tmp_path, scene)
+
+
 def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)

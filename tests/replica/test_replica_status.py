@@ -34,7 +34,7 @@ def test_a_replica_reports_its_status_and_refuses_impossible_transfers(tmp_path:
         with pytest.raises(BadLeaderTransferee):
             await replica.transfer_leadership(12345)
         with pytest.raises(PeerFailed, match="unknown call"):
-            replica._components.router.serve("no.such.call", b"")
+            replica._components.router.serve(2, "no.such.call", b"")
         await cluster.stop()
         with pytest.raises(NoLeader):
             replica.read_inline(lambda _: None)

@@ -225,6 +225,11 @@ class RaftDriver:
             self._send(message)
         self._transport.flush()
 
+    def send_commit_index(self, member_id: int) -> None:
+        """Queue the commit index for one follower that waits for it. The caller flushes the transport."""
+        for message in self.raft.take_commit_notices(member_id):
+            self._send(message)
+
     def stop(self) -> None:
         """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
         self._stopped = True

@@ -116,10 +116,9 @@ class PeerEventHandler:
 
     def on_call(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member, which the transport has authenticated."""
-        del from_id
         if method == log_extent.LOG_EXTENT_CALL:
             return log_extent.encode(self._raft)
-        return self._router.serve(method, payload)
+        return self._router.serve(from_id, method, payload)
 
     def on_unreachable(self, member_id: int) -> None:
         """Report lost messages to the Raft core, which then probes the member."""

@@ -24,15 +24,15 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.loop.promise import Promise
+from dqlite_py.peers.contract import PeerCallResult
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
 
-FORWARD_WRITE_CALL = "write"
-_INDEX_BYTES = 8
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
@@ -53,10 +53,9 @@ class LeaderRouter:
         self._member_id = env.member_id
         self._raft = driver.raft
         self._leadership = leadership
-        self._driver = driver
+        self.forwarder = WriteForwarder(env, driver, transport, machine)
         self._transport = transport
         self._machine = machine
-        self._applied = env.applied
         self._barrier = barrier
         self._clock = env.clock
         self._limits = env.limits
@@ -95,51 +94,39 @@ class LeaderRouter:
     def write(self, command: Any) -> Promise[Any] | Coroutine[Any, Any, Any]:
         """Execute ``command`` on the leader; see ``ReplicaPort.write``.
 
-        On the leader this returns a promise, so the caller does not need a task.
+        While a leader is known, this returns a promise, so the caller does not need a task.
         """
         deadline_s = self._clock.now_s() + self._timeout_s
-        pipeline, is_leader_bound = self._leadership.primary_pipeline, command.is_leader_bound
-        if pipeline is None or not pipeline.term:
-            if is_leader_bound:  # pragma: no cover - leadership change race
-                raise NotLeader
+        if command.is_leader_bound:
+            return self._submit(command, command.size_bytes, deadline_s)
+        try:
+            promise = self._send(command, deadline_s)
+        except _NO_EFFECT:
             return self._write(command, deadline_s)
-        size_bytes, is_step = command.size_bytes, command.is_maintenance_step
-        promise = pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=is_step)
-        if not is_leader_bound:
-            promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
+        promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
         return promise
 
     async def _write(self, command: Any, deadline_s: float) -> Any:
         while True:
             try:
-                leader_id = self._raft.leader_id
-                if leader_id == self._member_id:
-                    return await self._submit(command, command.size_bytes, deadline_s)
-                if leader_id == 0:
-                    raise NoLeader
-                return await self._forward(leader_id, command, deadline_s)
+                return await self._send(command, deadline_s)
             except _NO_EFFECT:
                 await self._wait_before_retry(deadline_s, command.size_bytes)
+
+    def _send(self, command: Any, deadline_s: float) -> Promise[Any]:
+        """Pass ``command`` to the current leader once."""
+        leader_id = self._raft.leader_id
+        if leader_id == self._member_id:
+            return self._submit(command, command.size_bytes, deadline_s)
+        if leader_id == 0:
+            raise NoLeader
+        return self.forwarder.forward(leader_id, command, max(0.0, deadline_s - self._clock.now_s()))
 
     def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
         return pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step)
-
-    async def _forward(self, leader_id: int, command: Any, deadline_s: float) -> Any:
-        payload = self._machine.encode_command(command)
-        timeout_s = max(0.0, deadline_s - self._clock.now_s())
-        response = await self._transport.call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
-        index = int.from_bytes(response[:_INDEX_BYTES], "big")
-        if index > self._applied.index:
-            # Wait, so that the client sees its own write even in a serializable read here.
-            try:
-                async with asyncio.timeout(self._limits.request_timeout_s):
-                    await self._applied.wait(index)
-            except TimeoutError:
-                pass  # the write is committed and its result is known; only this member lags
-        return self._machine.decode_result(response[_INDEX_BYTES:])
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -197,33 +184,12 @@ class LeaderRouter:
         """Run a registered peer call on this member."""
         return await self._handlers[method](payload)
 
-    def serve(self, method: str, payload: bytes) -> bytes | asyncio.Future[bytes] | Any:
+    def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
         if method == FORWARD_WRITE_CALL:
-            return self._serve_write(payload)
+            write = self._submit(self._machine.decode_command(payload), len(payload))
+            return self.forwarder.respond_when_committed(from_id, write)
         handler = self._handlers.get(method)
         if handler is None:
             raise PeerFailed(detail=f"unknown call {method!r}")
         return self._recheck(partial(handler, payload))
-
-    def _serve_write(self, payload: bytes) -> asyncio.Future[bytes]:
-        command = self._machine.decode_command(payload)
-        promise = self._submit(command, len(payload))
-        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-        def on_done(done: Promise[Any]) -> None:
-            if reply.done():  # pragma: no cover - rare race
-                return
-            if done.cancelled():  # pragma: no cover - defensive
-                reply.cancel()
-                return
-            error = done.exception()
-            if error is not None:
-                reply.set_exception(error)
-                return
-            self._driver.broadcast_commit()  # the forwarding member waits to apply this entry
-            index = self._applied.index.to_bytes(_INDEX_BYTES, "big")
-            reply.set_result(index + self._machine.encode_result(done.result()))
-
-        promise.add_done_callback(on_done)
-        return reply
