@@ -621,6 +621,8 @@ class WalIndex:
         self._format = _IS_INITIALISED | ((page_size & 0xFF00) | (page_size >> 16)) << 16
         self._numbers: list[memoryview] = []
         self._hashes: list[memoryview] = []
+        # Where the last insertion ended, by its first hash slot. ``append`` verifies each before use.
+        self._probe_ends: dict[int, int] = {}
         self._words = self._map_region()
 
     def unmap(self) -> None:
@@ -702,20 +704,28 @@ class WalIndex:
         ``numbers`` has the page number of each frame. ``first_frame`` is the number of the first
         new frame, counted from 1. ``publish`` makes the frames visible.
         """
-        done, total, frame = 0, len(numbers), first_frame
+        done, total, frame, probe_ends = 0, len(numbers), first_frame, self._probe_ends
         while done < total:
             region, position, capacity = _locate(frame)
             pages, slots = self._region(region)
             if position == 0:
+                probe_ends.clear()
                 pages[:] = _ZERO_NUMBERS[:capacity]
                 slots[:] = _ZERO_HASH
             elif pages[position]:
                 self._cleanup(region, position)
             take = min(total - done, capacity - position)
             for number in numbers[done : done + take]:
-                slot = number * _HASH_FACTOR & _HASH_MASK
-                while slots[slot]:
-                    slot = (slot + 1) & _HASH_MASK
+                slot = home = number * _HASH_FACTOR & _HASH_MASK
+                if slots[home]:
+                    # Nearly every commit has page 1, so its chain grows to hundreds of slots. All
+                    # slots up to an earlier frame of the same page are occupied, and can be skipped.
+                    end = probe_ends.get(home, home)
+                    if slots[end] and pages[slots[end] - 1] == number:
+                        slot = end
+                    while slots[slot]:
+                        slot = (slot + 1) & _HASH_MASK
+                    probe_ends[home] = slot
                 pages[position] = number
                 position += 1
                 slots[slot] = position

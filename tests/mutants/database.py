@@ -232,6 +232,7 @@ MUTANTS: Final = (
         within="WalIndex.append",
         old="""
             if position == 0:
+                probe_ends.clear()
                 pages[:] = _ZERO_NUMBERS[:capacity]
                 slots[:] = _ZERO_HASH
             elif pages[position]:
@@ -239,6 +240,7 @@ MUTANTS: Final = (
         """,
         new="""
             if position == 0:
+                probe_ends.clear()
                 pages[:] = _ZERO_NUMBERS[:capacity]
                 slots[:] = _ZERO_HASH
         """,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -167,6 +168,24 @@ def test_the_wal_index_entries_match_sqlites(tmp_path: Path) -> None:
         assert slots.tolist() == leader_slots.tolist()
     leader.close()
     follower.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_hash_table_equals_plain_linear_probing_after_rollbacks(database: Database, seed: int) -> None:
+    rng, index = random.Random(seed), database._index
+    start = index.max_frame
+    frames = index._region(0)[0].tolist()[:start]
+    colliding = [1, 2, 1 + 8192, 2 + 8192, 1 + 7807, 1 + 2 * 7807]  # equal and adjacent first slots
+    for _ in range(120):
+        if rng.random() < 0.2:  # the next append finds leftover entries
+            del frames[max(start, len(frames) - rng.randrange(12)) :]
+        numbers = rng.choices(colliding, k=rng.randint(1, 5))
+        index.append(len(frames) + 1, numbers)
+        frames += numbers
+    expected = [0] * 8192
+    for position, number in enumerate(frames, 1):
+        expected[expected.index(0, number * 383 % 8192)] = position
+    assert index._region(0)[1].tolist() == expected
 
 
 def test_the_index_lives_in_the_heap(tmp_path: Path) -> None:
