@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Hashable
+from itertools import accumulate, takewhile
 from typing import Generic, TypeVar
 
 from dqlite_py.kv.store import OPEN_RANGE_END
@@ -36,6 +38,9 @@ class WatcherIndex(Generic[W]):
     balanced tree. Each node records the group with the highest range end in its subtree. The tree
     is rebuilt after groups are added or removed, because lookups are frequent and such changes are
     rare.
+
+    Ranges rarely overlap, so most lookups need only a binary search of the start keys. The tree is
+    searched if a group that starts before the nearest one also reaches the key.
     """
 
     def __init__(self) -> None:
@@ -43,6 +48,9 @@ class WatcherIndex(Generic[W]):
         self._ranges: dict[tuple[bytes, bytes], WatcherGroup[W]] = {}
         self._sorted: list[WatcherGroup[W]] | None = []
         self._farthest: list[WatcherGroup[W]] = []
+        self._start_keys: list[bytes] = []
+        # The highest range end up to each position. The list stops before the first open range.
+        self._max_ends: list[bytes] = []
         self.watcher_count = 0
 
     def add(self, key: bytes, range_end: bytes, watcher: W) -> None:
@@ -76,10 +84,12 @@ class WatcherIndex(Generic[W]):
         """Return every group of watchers whose range contains ``key``."""
         single = self._single.get(key)
         matches = [] if single is None else [single]
-        if self._sorted is None:
-            self._build()
-        if self._sorted:
-            self._search(0, len(self._sorted), key, matches)
+        groups = self._build() if self._sorted is None else self._sorted
+        nearest = bisect_right(self._start_keys, key) - 1
+        if nearest > len(self._max_ends) or (nearest > 0 and key < self._max_ends[nearest - 1]):
+            self._search(0, len(groups), key, matches)
+        elif nearest >= 0 and groups[nearest].ends_after(key):
+            matches.append(groups[nearest])
         return matches
 
     def watchers(self) -> list[W]:
@@ -87,11 +97,15 @@ class WatcherIndex(Generic[W]):
         groups = [*self._single.values(), *self._ranges.values()]
         return [watcher for group in groups for watcher in group.watchers]
 
-    def _build(self) -> None:
+    def _build(self) -> list[WatcherGroup[W]]:
         self._sorted = sorted(self._ranges.values(), key=lambda group: group.key)
         self._farthest = list(self._sorted)
+        self._start_keys = [group.key for group in self._sorted]
+        ends = [group.range_end for group in self._sorted]
+        self._max_ends = list(accumulate(takewhile(OPEN_RANGE_END.__ne__, ends), max))
         if self._sorted:
             self._fill_farthest(0, len(self._sorted))
+        return self._sorted
 
     def _fill_farthest(self, low: int, high: int) -> WatcherGroup[W]:
         middle = (low + high) // 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import combinations
 from typing import Any
 
 import pytest
@@ -32,11 +33,26 @@ def test_matching_equals_a_linear_search_while_watchers_come_and_go(seed: int) -
         assert sorted(found) == sorted(w for w, span in model.items() if inside(key, *span))
 
 
-def test_disjoint_ranges_are_found_without_visiting_them_all() -> None:
+def test_every_small_set_of_ranges_matches_like_a_linear_search() -> None:
+    keys = (b"a", b"b", b"c", b"d")
+    ranges = [*combinations(keys, 2), *((key, b"\x00") for key in keys)]
+    for chosen in (spans for count in range(5) for spans in combinations(ranges, count)):
+        index: WatcherIndex[tuple[bytes, bytes]] = WatcherIndex()
+        for span in chosen:
+            index.add(*span, span)
+        for key in (b"0", *keys, b"b0", b"e"):
+            matches = [(group.key, group.range_end) for group in index.groups_for_key(key)]
+            assert sorted(matches) == sorted(span for span in chosen if inside(key, *span))
+
+
+@pytest.mark.parametrize(("enclosing", "max_visited"), [([], 0), ([-1], 60)])
+def test_disjoint_ranges_are_found_without_visiting_them_all(enclosing: list[int], max_visited: int) -> None:
     index: WatcherIndex[int] = WatcherIndex()
     visited = 0
     for number in range(10_000):
         index.add(b"%06d" % number, b"%06d/" % number, number)
+    for number in enclosing:
+        index.add(b"/", b"\x00", number)
     search = index._search
 
     def counting(low: int, high: int, key: bytes, found: list[Any]):  # type: ignore[no-untyped-def]
@@ -45,6 +61,5 @@ def test_disjoint_ranges_are_found_without_visiting_them_all() -> None:
         return search(low, high, key, found)
 
     index._search = counting  # type: ignore[method-assign]
-    [span] = index.groups_for_key(b"004321")
-    assert list(span.watchers) == [4321]
-    assert visited < 60
+    assert [watcher for span in index.groups_for_key(b"004321") for watcher in span.watchers] == [*enclosing, 4321]
+    assert visited <= max_visited
