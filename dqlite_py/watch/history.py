@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, NamedTuple
 
 from dqlite_py.errors import Compacted, NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests
 from dqlite_py.kv import bulk_encoding, store
 from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
-from dqlite_py.kv.range_encoding import VARINT_TABLE, VARINT_TABLE_SIZE, encode_key_value, field_header
+from dqlite_py.kv.range_encoding import (
+    ROW_OVERHEAD_BYTES,
+    VARINT_TABLE,
+    VARINT_TABLE_SIZE,
+    encode_key_value,
+    field_header,
+)
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -33,6 +39,13 @@ _ONE_KEY = f"{_COLUMNS} WHERE key=? AND id>=? AND id<? ORDER BY id"
 _BETWEEN = f"{_COLUMNS} WHERE id>=? AND id<? AND +key>=? AND +key<? ORDER BY id"
 _FROM = f"{_COLUMNS} WHERE id>=? AND id<? AND +key>=? ORDER BY id"
 _PREVIOUS = f"{_COLUMNS} WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"
+_ONE_ROW = f"{_COLUMNS} WHERE id=?"
+# A value of this size is about to spill into overflow pages, which ``length`` does not read.
+LARGE_VALUE_BYTES = 4000
+_ALL_WITHOUT_LARGE_VALUES = (
+    "SELECT id, key, create_revision, version, lease, CASE WHEN length(value)<? THEN value END"
+    " FROM revisions WHERE id>=? AND id<? ORDER BY id"
+)
 _FIRST_KEY = b"\x00"
 
 _new = tuple.__new__  # creates a named tuple in half the time of its constructor
@@ -102,6 +115,25 @@ class HistoryReader:
         if key <= _FIRST_KEY:
             return map(_stored_event, session.execute(_ALL, (start, end)))
         return map(_stored_event, session.execute(_FROM, (start, end, key)))
+
+    def read_watched_events(
+        self, session: SqlConnection, is_watched: Callable[[bytes], object], first: int, last: int
+    ) -> Iterator[StoredEvent]:
+        """Yield the events of all keys from revision ``first`` to ``last``; see ``read_events``.
+
+        If a key fails the test ``is_watched``, its event has an empty ``encoded_kv``, and its value
+        is not read if it is large.
+        """
+        bindings = (LARGE_VALUE_BYTES, first << MAIN_REVISION_SHIFT, (last + 1) << MAIN_REVISION_SHIFT)
+        for row in session.execute(_ALL_WITHOUT_LARGE_VALUES, bindings):
+            row_id, key, _, _, _, value = row
+            if not is_watched(key):
+                yield _new(StoredEvent, (key, row_id >> MAIN_REVISION_SHIFT, 0, PUT_EVENT, b""))
+            elif value is not None or row_id & TOMBSTONE_BIT:
+                yield _stored_event(row)
+            else:
+                (whole_row,) = session.execute(_ONE_ROW, (row_id,))
+                yield _stored_event(whole_row)
 
     def read_encoded_events(
         self, session: SqlConnection, watch_filter: WatchFilter, first_id: int, end_id: int, limit: int
@@ -209,14 +241,19 @@ def read_event_chunk(
     can exceed ``max_bytes`` by one revision. Events at or below the revision ``prev_kv_floor`` do
     not include the key's previous value. Raises Compacted if the first revision has been compacted.
 
-    Events whose key fails the test ``is_watched`` are left out, but count toward ``max_bytes``.
+    If given, the test ``is_watched`` selects the keys instead of the filter's range. The other keys
+    count toward ``max_bytes`` without their values.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
     changes: list[EncodedEvent] = []
     revisions, size, current = 0, 0, 0
-    for stored in history.read_events(session, watch_filter.key, watch_filter.range_end, first, last):
-        key, revision, created, kind, encoded = stored
+    # No variable may refer to the iterator: a traceback would keep its read transaction open.
+    for key, revision, created, kind, encoded in (
+        history.read_events(session, watch_filter.key, watch_filter.range_end, first, last)
+        if is_watched is None
+        else history.read_watched_events(session, is_watched, first, last)
+    ):
         if revision != current:
             if revisions >= REVISIONS_PER_CHUNK or size >= max_bytes:
                 return EventChunk(changes, revision)
@@ -224,8 +261,8 @@ def read_event_chunk(
             current = revision
         if kind in watch_filter.excluded_types:
             continue
-        if is_watched is not None and not is_watched(key):
-            size += len(encoded)
+        if not encoded:
+            size += len(key) + ROW_OVERHEAD_BYTES
             continue
         plain = _encode_event(kind, encoded)
         full = plain if watch_filter.with_prev_kv else None

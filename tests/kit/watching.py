@@ -89,6 +89,10 @@ class FakeStore:
             if first <= change.revision <= last and inside(change.key, key, range_end)
         )
 
+    def read_watched_events(self, session: Any, is_watched: Any, first: int, last: int) -> Iterator[StoredEvent]:
+        for event in self.read_events(session, b"\x00", b"\x00", first, last):
+            yield event if is_watched(event.key) else event._replace(encoded_kv=b"")
+
     def read_encoded_events(self, session: Any, *_: Any) -> None:
         """Return None, so that the caller uses ``changes``: this store has no SQLite."""
 

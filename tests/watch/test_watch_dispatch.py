@@ -30,18 +30,18 @@ def test_previous_values_are_read_only_for_watched_keys(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(
-    ("revisions", "value_bytes", "reads"),
+    ("revisions", "key_bytes", "reads"),
     [(MAX_INLINE_REVISIONS, 1, 1), (MAX_INLINE_REVISIONS + 1, 1, 2), (3, CHUNK_BYTES, 3)],
 )
 def test_a_read_on_the_event_loop_is_limited_even_if_no_key_is_watched(
-    revisions: int, value_bytes: int, reads: int
+    revisions: int, key_bytes: int, reads: int
 ) -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"watched")
         await client.received(1)
         for _ in range(revisions):
-            world.store.commit((b"other", bytes(value_bytes)))
+            world.store.commit((b"k" * key_bytes, b""))
         for count in range(1, reads + 1):
             await asyncio.sleep(0)
             assert world.store.reads == count

@@ -11,7 +11,13 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import HistoryReader, WatchFilter, read_bulk_event_chunk, read_event_chunk
+from dqlite_py.watch.history import (
+    LARGE_VALUE_BYTES,
+    HistoryReader,
+    WatchFilter,
+    read_bulk_event_chunk,
+    read_event_chunk,
+)
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd, op_delete, op_put
@@ -88,3 +94,21 @@ def test_bulk_encoded_events_equal_individually_encoded_ones(seed: int) -> None:
                 found.append(told.data)
             assert (events, b"".join(found)) == (len(whole), b"".join(one.without_prev_kv for one in whole))
             assert len(found) == 1 or most_bytes < 1 << 20
+
+
+def test_skipping_unwatched_keys_leaves_the_other_events_unchanged() -> None:
+    etcd, history = SingleEtcd(), HistoryReader()
+    etcd.grant(7)
+    for size in (0, 1, LARGE_VALUE_BYTES - 1, LARGE_VALUE_BYTES, 30_000):
+        etcd.txn(success=[op_put(key, key * size, lease=7 * (size % 2)) for key in (b"a", b"b", b"c")])
+    etcd.delete(b"a", b"d")
+    session, span = etcd.replica.session, (2, etcd.machine.revision)
+    all_keys = WatchFilter(b"\0", b"\0", with_prev_kv=True)
+    events, next_revision = read_event_chunk(session, history, all_keys, span, 1 << 30, 0)
+    assert len(events) == 18
+    for watched in (set(), {b"b"}, {b"a", b"c"}):
+        chunk = read_event_chunk(session, history, all_keys, span, 1 << 30, 0, is_watched=watched.__contains__)
+        assert chunk == ([event for event in events if event.key in watched], next_revision)
+    first = read_event_chunk(session, history, all_keys, span, 1, 0, is_watched=bool)
+    assert first == (events[:3], 3)
+    assert not session.txn_state(), "a read that ends early must close its cursor"
