@@ -1,7 +1,8 @@
 """The command line of the benchmarks, which bench/README.md describes.
 
 - ``kubernetes``: Kubernetes' load on three members of this server and of etcd, interleaved.
-- ``run``: throughput and cost of three members of this server and of etcd, interleaved.
+- ``run``: that load, and the throughput and cost of single operations.
+- ``small-machines``: Kubernetes' load on members with little CPU time and slow disks.
 - ``growth``: operations on many keys, and their effect on concurrent small requests.
 - ``sql``: SQL throughput compared with plain sqlite3.
 - ``sql-peers``: SQL throughput and CPU time compared with Canonical's dqlite.
@@ -27,7 +28,19 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from bench import fast_paths, growth, kubernetes, links, over_http, products, rewind, sql, sql_peers, transfers
+from bench import (
+    fast_paths,
+    growth,
+    kubernetes,
+    links,
+    over_http,
+    products,
+    rewind,
+    small_machines,
+    sql,
+    sql_peers,
+    transfers,
+)
 from bench.calls import REPETITIONS, call_report
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
@@ -49,7 +62,7 @@ from bench.scenarios import (
 from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Dqlite, Product
 
 LOAD_GENERATORS = {"throughput": "rotating", "h2load": "h2load"}
-SCENARIOS = (*LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")
+SCENARIOS = ("kubernetes", *LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")
 
 
 def log_progress(text: str) -> None:
@@ -112,6 +125,8 @@ def measure_round(
     product: Product, number: int, only: list[str], arguments: argparse.Namespace, results: Result
 ) -> None:
     """Measure one product once and add the measurements to ``results``."""
+    if "kubernetes" in only:
+        measure_kubernetes(product, kubernetes.Plan(kubernetes.WRITERS, arguments.seconds), results)
     plan = RoundPlan(
         generators=tuple(LOAD_GENERATORS[name] for name in LOAD_GENERATORS if name in only),
         concurrencies=concurrencies(arguments),
@@ -135,6 +150,11 @@ def measure_round(
             log_progress(f"{product.name}: cold start {cold} s, restart {again} s")
 
         run_recording_failure(product.name, "start", results, start)
+
+
+def measure_kubernetes(product: Product, plan: kubernetes.Plan, results: Result) -> None:
+    work = partial(kubernetes.measure_round, product, plan, results, log_progress)
+    run_recording_failure(product.name, "Kubernetes' load", results, work)
 
 
 def kill_leaders(product: Product, arguments: argparse.Namespace, results: Result) -> None:
@@ -184,6 +204,9 @@ def write_report(results: Result, directory: Path) -> None:
     elif "growth" in results:
         stem += "-growth"
         text = growth.markdown(results)
+    elif "small_machines" in results:
+        stem += "-small-machines"
+        text = small_machines.markdown(results)
     elif "kubernetes" in results and "rounds" not in results:
         stem += "-kubernetes"
         text = kubernetes.markdown(results)
@@ -191,7 +214,8 @@ def write_report(results: Result, directory: Path) -> None:
         plots = write_plots(results, directory, stem) if can_plot() else []
         if not can_plot():
             log_progress("no plots: matplotlib is not installed (pip install -e '.[bench]')")
-        text = markdown(results, plots)
+        headline = ["## Kubernetes' load", "", *kubernetes.tables(results), ""] if "kubernetes" in results else []
+        text = markdown(results, plots, headline)
     (directory / f"{stem}.json").write_text(json.dumps(results, indent=1) + "\n")
     (directory / f"{stem}.md").write_text(text)
     print(text)
@@ -230,18 +254,46 @@ def run_kubernetes(arguments: argparse.Namespace) -> int:
     except CannotMeasure as error:
         log_progress(str(error))
         return 2
-    writers = [int(count) for count in arguments.writers.split(",")]
-    plan = kubernetes.Plan(writers, arguments.seconds, Objects(arguments.objects, arguments.bytes))
+    plan = kubernetes.Plan(arguments.writers, arguments.seconds, Objects(arguments.objects, arguments.bytes))
     results = result_header(f"{arguments.rounds} rounds of {plan}")
     results |= {"titles": products.titles(chosen), "kubernetes": {}}
     try:
         for number in range(arguments.rounds):
             for product in chosen[:: -1 if number % 2 else 1]:
-                work = partial(kubernetes.measure_round, product, plan, results, log_progress)
-                run_recording_failure(product.name, "Kubernetes' load", results, work)
+                measure_kubernetes(product, plan, results)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
+
+
+def run_small_machines(arguments: argparse.Namespace) -> int:
+    try:
+        if arguments.rounds < 2:
+            raise CannotMeasure("--rounds: at least 2 are needed, because the first half is the warm-up")
+        chosen = chosen_products(arguments)
+    except CannotMeasure as error:
+        log_progress(str(error))
+        return 2
+    machine = small_machines.Machine(arguments.cores, arguments.sync_ms)
+    plan = kubernetes.Plan(arguments.writers, arguments.seconds, Objects(arguments.objects, arguments.bytes))
+    results = result_header(f"{machine}; {arguments.rounds} rounds of {plan}")
+    results |= {"titles": products.titles(chosen), "small_machines": {}}
+
+    def load(product: Product) -> None:
+        measured = small_machines.measure(product, machine, plan, arguments.rounds, log_progress)
+        results["small_machines"][product.name] = measured
+
+    def hand_over() -> None:
+        results["leader_priority"] = small_machines.measure_leader_priority(machine, plan)
+
+    try:
+        for product in chosen:
+            run_recording_failure(product.name, "small machines", results, partial(load, product))
+        if any(product.name == Dqlite.name for product in chosen):
+            run_recording_failure(Dqlite.name, "leader priority", results, hand_over)
+    finally:
+        write_report(results, arguments.out)
+    return 1 if small_machines.failures(results) else 0
 
 
 def run_sql(arguments: argparse.Namespace) -> int:
@@ -379,20 +431,28 @@ def add_product_arguments(subparser: argparse.ArgumentParser, default: str) -> N
     subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
 
 
-def add_object_arguments(subparser: argparse.ArgumentParser) -> None:
-    default = Objects()
-    subparser.add_argument("--objects", type=int, default=default.number, help="number of Kubernetes objects")
-    subparser.add_argument("--bytes", type=int, default=default.size_bytes, help="size of each object, 3000 to 30000")
+def integers(text: str) -> list[int]:
+    return [int(word) for word in text.split(",")]
 
 
 def add_kubernetes_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    objects = Objects()
     subparser.set_defaults(command=run_kubernetes)
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=4.0, help="duration of each load")
-    subparser.add_argument("--writers", default="1,16,64", help="numbers of concurrent writers, comma-separated")
-    add_object_arguments(subparser)
+    subparser.add_argument("--writers", type=integers, default=kubernetes.WRITERS, help="such as 1,16,64")
+    subparser.add_argument("--objects", type=int, default=objects.number, help="number of objects")
+    subparser.add_argument("--bytes", type=int, default=objects.size_bytes, help="size of an object, at least 2000")
     add_product_arguments(subparser, "dqlite,etcd-newer")
     subparser.add_argument("--out", type=Path, default=results)
+
+
+def add_small_machine_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    machine = small_machines.Machine()
+    add_kubernetes_arguments(subparser, results)
+    subparser.set_defaults(command=run_small_machines, rounds=6)
+    subparser.add_argument("--cores", type=float, default=machine.cores, help="CPU limit of each member")
+    subparser.add_argument("--sync-ms", type=float, default=machine.sync_ms, help="delay of each sync")
 
 
 def add_profile_arguments(subparser: argparse.ArgumentParser) -> None:
@@ -464,6 +524,7 @@ def build_parser() -> argparse.ArgumentParser:
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
     add_kubernetes_arguments(commands.add_parser("kubernetes", help="compare Kubernetes' load with etcd"), results)
+    add_small_machine_arguments(commands.add_parser("small-machines", help="that load on weak members"), results)
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
     subparser = commands.add_parser("sql", help="compare SQL with plain sqlite3 and write a report")
     subparser.set_defaults(command=run_sql)

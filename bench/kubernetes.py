@@ -20,6 +20,7 @@ from bench.report import Result, format_cell, peer_among, ratio_to_peer
 from tests.kit.processes import Cluster
 from tests.kit.products import Product
 
+WRITERS: Final = (1, 16, 64)
 WARM_UP_S: Final = 0.5
 WARM_UP_WRITERS: Final = 16
 # Row label, key in a sample, and decimal digits.
@@ -35,6 +36,10 @@ DETAILS: Final = (
     ("CPU time of the leader per update, µs", "leader_cpu_us", 0),
     ("CPU time of the load generator per update, µs", "generator_cpu_us", 0),
     ("CPU use of other processes, %", "others_percent", 0),
+)
+LEGEND: Final = (
+    "Values are medians of the rounds. A ratio is the median of each round's ratio to etcd. The watch latency is the"
+    " time from sending an update to receiving its event. CPU time is the sum over the three members."
 )
 
 
@@ -67,28 +72,33 @@ def summarize(histories: Sequence[History]) -> dict[str, float]:
         ("", sorted(write["done_ms"] - write["sent_ms"] for write in writes)),
         ("watch_", sorted(event["received_ms"] - sent_ms[event["version"][0]] for event in events)),
     ):
-        for percent in (50, 99):
-            sample[f"{prefix}p{percent}_ms"] = round(latencies[len(latencies) * percent // 100], 2)
+        for name, percent in (("min", 0), ("p50", 50), ("p99", 99)):
+            sample[f"{prefix}{name}_ms"] = round(latencies[len(latencies) * percent // 100], 2)
     return sample
 
 
-def measure_load(cluster: Cluster, generator: LoadGenerator, writers: int, seconds: float) -> dict[str, float]:
-    """Run one load, and return its rate, its latencies and the CPU time of all processes."""
-    leader = cluster.wait_leader()
+def measure_load(cluster: Cluster, generator: LoadGenerator, writers: int, seconds: float, compact: int = 0) -> Result:
+    """Run one load, and return its rate, its latencies and the CPU time of all processes.
+
+    If ``compact`` is not 0, a compaction to that revision starts with the load.
+    """
+    leader = cluster.members.index(cluster.wait_leader())
+    pids = [*(member.pid for member in cluster.members), generator.pid]
 
     def read_clocks() -> list[float]:
-        members_s = sum(cpu_s(member.pid) for member in cluster.members)
-        others_s = machine_cpu_s() - members_s - cpu_s(generator.pid) - time.process_time()
-        return [members_s, cpu_s(leader.pid), cpu_s(generator.pid), others_s, time.monotonic()]
+        return [*map(cpu_s, pids), machine_cpu_s() - time.process_time(), time.monotonic()]
 
     before = read_clocks()
-    history = generator.run(writers=writers, seconds=seconds)
-    *spent_s, others_s, elapsed_s = (new - old for new, old in zip(read_clocks(), before, strict=True))
+    history = generator.run(writers=writers, seconds=seconds, compact=compact)
+    *members_s, generator_s, machine_s, elapsed_s = (new - old for new, old in zip(read_clocks(), before, strict=True))
     sample = summarize([history])
-    for name, used_s in zip(("cpu_us", "leader_cpu_us", "generator_cpu_us"), spent_s, strict=True):
-        sample[name] = round(1e6 * used_s / sample["updates"], 1)
-    sample["others_percent"] = max(0, round(100 * others_s / (elapsed_s * (os.cpu_count() or 1))))
-    return sample
+    others_s = machine_s - sum(members_s) - generator_s
+    spent_s = {"cpu_us": sum(members_s), "leader_cpu_us": members_s[leader], "generator_cpu_us": generator_s}
+    return sample | {
+        **{name: round(1e6 * used_s / sample["updates"], 1) for name, used_s in spent_s.items()},
+        "max_member_cores": round(max(members_s) / elapsed_s, 3),
+        "others_percent": max(0, round(100 * others_s / (elapsed_s * (os.cpu_count() or 1)))),
+    }
 
 
 def measure_round(product: Product, plan: Plan, results: Result, log: Callable[[str], None]) -> None:
@@ -114,9 +124,9 @@ def table(
     """Return a Markdown table with each product's medians over its rounds, and the ratios to etcd."""
     peer = peer_among(rounds)
     compared = [name for name in rounds if name != peer and peer in rounds]
-    ratios = ["ratio"] if len(compared) == 1 else [f"ratio of {titles[name]}" for name in compared]
+    ratios = ["Ratio"] if len(compared) == 1 else [f"Ratio of {titles[name]}" for name in compared]
     columns = [*(titles[name] for name in rounds), *ratios]
-    lines = [f"| | writers | {' | '.join(columns)} |", "|---|" + "---:|" * (1 + len(columns))]
+    lines = [f"| | Writers | {' | '.join(columns)} |", "|---|" + "---:|" * (1 + len(columns))]
     loads = dict.fromkeys(writers for own in rounds.values() for samples in own for writers in samples)
     for label, key, digits in metrics:
         for number, writers in enumerate(loads):
@@ -129,20 +139,16 @@ def table(
     return lines
 
 
+def tables(results: Result) -> list[str]:
+    """Return the legend, the table for the manual, and a table with details of the CPU time."""
+    main, details = (table(results["kubernetes"], results["titles"], metrics) for metrics in (METRICS, DETAILS))
+    return [LEGEND, "", *main, "", *details]
+
+
 def markdown(results: Result) -> str:
     """Format the results as a Markdown report."""
-    note = (
-        "Values are medians of the rounds. A ratio is the median of each round's ratio to etcd. The watch latency is"
-        " the time from sending an update to receiving its event. CPU time is the sum over the three members."
-    )
-    lines = [
-        f"# Kubernetes' load, {results['when']}",
-        "",
-        f"`{results['command']}` on {results['machine']}: {results['settings']}.",
-        note,
-    ]
-    for metrics in (METRICS, DETAILS):
-        lines += ["", *table(results["kubernetes"], results["titles"], metrics)]
+    lines = [f"# Kubernetes' load, {results['when']}", ""]
+    lines += [f"`{results['command']}` on {results['machine']}: {results['settings']}.", *tables(results)]
     if results["failed"]:
         lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

@@ -17,11 +17,12 @@ MISSING: Final[Version] = [0, 0]
 class HistoryChecker:
     """Checks the consecutive histories of one generator against its acknowledged writes.
 
-    ``revision`` is that of the latest write.
+    ``revision`` is that of the latest write, and ``writes`` and ``reads`` count what was checked.
     """
 
     def __init__(self) -> None:
-        self.revision = 0
+        self.revision = self.writes = self.reads = 0
+        self.expired_leases: set[str] = set()
         self._versions: dict[str, Version] = {}
 
     def check(self, history: History) -> None:
@@ -37,6 +38,9 @@ class HistoryChecker:
         for read in history.get("reads", []):
             if read["version"] != read["expected"]:
                 raise Violation(f"stale read: {read['key']} was {read['version']} instead of {read['expected']}")
+        self.writes += len(history.get("writes", []))
+        self.reads += len(history.get("reads", []))
+        self.expired_leases.update(history.get("expired_leases", []))
 
     def check_list(self, listed: dict[str, Version]) -> None:
         """Raise Violation unless ``listed`` is exactly the latest version of every object."""

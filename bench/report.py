@@ -255,8 +255,8 @@ def reliability_warnings(results: Result) -> list[str]:
     return lines
 
 
-def markdown(results: Result, plots: Sequence[str] = ()) -> str:
-    """Format the results as a Markdown report that embeds the image files ``plots``."""
+def markdown(results: Result, plots: Sequence[str] = (), headline: Sequence[str] = ()) -> str:
+    """Format the results as a Markdown report, with the lines ``headline`` and the images ``plots`` first."""
     took = f" It took {results['took_s'] / 60:.1f} minutes." if "took_s" in results else ""
     lines = [
         f"# Benchmark of {results['when']}",
@@ -266,6 +266,7 @@ def markdown(results: Result, plots: Sequence[str] = ()) -> str:
         "",
         *reliability_warnings(results),
         "",
+        *headline,
     ]
     lines += [f"![{name}]({name})\n" for name in plots]
     lines += load_tables(results)

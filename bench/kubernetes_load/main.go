@@ -111,7 +111,7 @@ func (g *generator) run(c command) {
 		compaction.Go(func() {
 			ctx, cancel := requestContext()
 			defer cancel()
-			_, err := g.resources[0].client.Compact(ctx, c.Compact)
+			_, err := g.resources[0].client.Compact(ctx, c.Compact, clientv3.WithCompactPhysical())
 			check(err, "compact")
 		})
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"log"
 	"math/rand"
 	"slices"
 	"strings"
@@ -61,6 +62,9 @@ func newPod(name string, size int, random *rand.Rand) *pod {
 	}
 	image, node := "registry.example/team/app@sha256:"+randomHex(random, 32), fmt.Sprint("node-", random.Intn(1000))
 	p.setSpec(image, node, nil, "")
+	if smallest := len(p.encode()); size < smallest {
+		log.Fatalf("a pod needs about %d bytes, so it cannot have %d", smallest, size)
+	}
 	var variables []byte
 	var fields strings.Builder
 	for missing := size - len(p.encode()); len(variables)+fields.Len() < missing; {
