@@ -12,7 +12,7 @@ BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 
-.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes soak jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
@@ -26,6 +26,7 @@ help:
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
 	@echo "make django         run Django's own database tests on three members (an hour)"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
+	@echo "make soak           run 1,000 Kubernetes nodes for an hour, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
 	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica; part of release-check"
@@ -161,6 +162,9 @@ django: $(DEV)
 # The first run builds kube-apiserver and the other components, which takes half an hour.
 kubernetes: $(DEV)
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
+
+soak: $(DEV)
+	$(BIN)/python -m tests.kubernetes.soak $(SOAK)
 
 diff: $(DEV)
 	$(BIN)/python -m tests.differential $(DIFF)

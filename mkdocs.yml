@@ -113,6 +113,7 @@ nav:
       - metrics.md
       - limits.md
       - performance.md
+      - soak-test.md
       - compatibility.md
       - changelog.md
   - Concepts:

@@ -1,0 +1,110 @@
+"""``python -m tests.kubernetes.soak``: run a large Kubernetes cluster for an hour, on this server and on etcd.
+
+Both run at the same time. Prints the tables, and exits with 1 if this server fails a check or if its
+resource use or latency grows. docs/soak-test.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import multiprocessing
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.kit.processes import REPOSITORY
+from tests.kit.toolchains import NotBuilt
+from tests.kubernetes.datastore import newest_etcd
+from tests.kubernetes.programs import programs
+from tests.kubernetes.soak.plan import REPLICAS, WINDOWS, Plan
+from tests.kubernetes.soak.records import OURS, SIDES, read_records
+from tests.kubernetes.soak.report import format_report
+from tests.kubernetes.soak.side import run_side
+from tests.kubernetes.soak.verdict import SideResults
+
+RESULTS = REPOSITORY / "bench/results"
+MIN_MINUTES = 2
+
+
+def run_sides(names: Sequence[str], plan: Plan, build_minutes: float, samples: Path) -> None:
+    """Run each side in its own process, so that a failure of one does not end the other."""
+    binaries, etcd = programs(build_minutes, print), newest_etcd(build=build_minutes > 0)
+    samples.parent.mkdir(parents=True)
+    # An installed server has bytecode. Compiling would slow each restart and inflate the memory use.
+    compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=1)
+    print(f"Show the results so far with: python -m tests.kubernetes.soak --report {samples}", flush=True)
+    context = multiprocessing.get_context("spawn")
+    ready = context.Barrier(len(names))
+    sides = [context.Process(target=run_side, args=(name, plan, binaries, etcd, samples, ready)) for name in names]
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    for side in sides:
+        side.start()
+    try:
+        for side in sides:
+            side.join()
+    finally:
+        for side in sides:
+            side.terminate()
+            side.join()
+
+
+def report(samples: Path, *, write: bool) -> int:
+    """Print the report on a complete or partial run, and return the exit code."""
+    sides = {name: SideResults(records) for name, records in read_records(samples).items()}
+    text = format_report(sides)
+    print(text)
+    judged = sides.get(OURS) or sides["etcd"]
+    if write:
+        stem = RESULTS / f"{judged.header['date']}-soak"
+        stem.with_suffix(".md").write_text(text)
+        if samples.resolve() != stem.with_suffix(".jsonl"):
+            shutil.copyfile(samples, stem.with_suffix(".jsonl"))
+    return 0 if judged.passed() else 1
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.kubernetes.soak", description=__doc__)
+    parser.add_argument("--on", choices=[*SIDES, "both"], default="both")
+    parser.add_argument("--nodes", type=int, default=Plan.nodes)
+    parser.add_argument("--pods", type=int, default=Plan.pods, help=f"a multiple of {REPLICAS}")
+    parser.add_argument("--churn", type=float, default=Plan.replaced_pods_per_s, help="pods replaced per second")
+    parser.add_argument(
+        "--minutes", type=float, default=60, help="duration; kills, compactions and backups scale with it (default: 60)"
+    )
+    parser.add_argument(
+        "--build-minutes", type=float, default=0, help="time limit for building Kubernetes (default: 0, no build)"
+    )
+    parser.add_argument(
+        "--directory", type=Path, help="a new directory for data, logs and samples (default: in build/)"
+    )
+    parser.add_argument("--report", type=Path, metavar="SAMPLES", help="run nothing, and report on this samples file")
+    parser.add_argument("--write", action="store_true", help="save the report and the samples in bench/results")
+    given = parser.parse_args()
+    if given.pods % REPLICAS or min(given.pods, given.nodes, given.churn) <= 0 or given.minutes < MIN_MINUTES:
+        parser.error(f"sizes must be positive, --pods a multiple of {REPLICAS}, and --minutes at least {MIN_MINUTES}")
+    if given.directory and given.directory.exists():
+        parser.error(f"{given.directory} already exists")
+    return given
+
+
+def main() -> int:
+    given = parse_arguments()
+    if given.report:
+        return report(given.report, write=given.write)
+    folder = given.directory or REPOSITORY / "build" / time.strftime("soak-%Y-%m-%d-%H%M%S")
+    samples = folder.resolve() / "samples.jsonl"
+    plan = Plan(given.nodes, given.pods, given.churn, 60 * given.minutes / WINDOWS)
+    try:
+        run_sides(SIDES if given.on == "both" else [given.on], plan, given.build_minutes, samples)
+    except NotBuilt as missing:
+        print(missing, file=sys.stderr)
+        return 2
+    return report(samples, write=given.write)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,88 @@
+"""The Markdown report of a soak test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from tests.kubernetes.soak.plan import WARM_UP_WINDOWS, WINDOWS, Plan
+from tests.kubernetes.soak.records import of_kind
+from tests.kubernetes.soak.verdict import Growth, SideResults
+
+MAX_VIOLATIONS = 20
+
+
+def format_report(sides: Mapping[str, SideResults]) -> str:
+    """Return the summary for the manual, followed by each side's table of windows."""
+    lines = ["# Soak test", "", _conditions(sides), "", "## Summary", "", *_checks(sides), "", *_summary(sides)]
+    for name, side in sides.items():
+        lines += ["", f"## {name}: {'passed' if side.passed() else 'not passed'}", "", *_windows(side)]
+        if violations := of_kind(side.records, "violation")[:MAX_VIOLATIONS]:
+            lines += ["", *(f"- {item['check']} at {item['t']} s: {item['detail']!r}" for item in violations)]
+    return "\n".join([*lines, ""])
+
+
+def _conditions(sides: Mapping[str, SideResults]) -> str:
+    first = next(iter(sides.values()))
+    plan, header = first.plan, first.header
+    products = " and ".join(f"{name} {side.header['version']}" for name, side in sides.items())
+    set_up = " and ".join(str(side.last("ready").get("seconds", "-")) for side in sides.values())
+    return (
+        f"`make soak`: {products}, Kubernetes {header['kubernetes']}, {plan.nodes:,} nodes, {plan.pods:,} pods, "
+        f"{plan.duration_s / 60:g} minutes, {header['cores']} cores shared by all processes. "
+        f"The set-up took {set_up} s. Only dqlite_py has an SQL tenant."
+    )
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+    head_line, *lines = (f"| {' | '.join(cells)} |" for cells in (head, *rows))
+    return [head_line, f"|{'---|' * len(head)}", *lines]
+
+
+def _number(value: float | None) -> str:
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if value >= 100 or isinstance(value, int) else f"{value:.1f}"
+
+
+def _minutes(plan: Plan, window: int) -> str:
+    return f"{window * plan.window_s / 60:.3g}–{(window + 1) * plan.window_s / 60:.3g} min"
+
+
+def _checks(sides: Mapping[str, SideResults]) -> list[str]:
+    rows = [
+        [checks[0].title, *(f"{'Yes' if check.passed else '**No**'}: {check.evidence}" for check in checks)]
+        for checks in zip(*(side.checks() for side in sides.values()), strict=True)
+    ]
+    flat = ["Yes" if all(growth.flat for growth in side.growth()) else "**No**" for side in sides.values()]
+    return _table(["Check", *sides], [*rows, ["Resource use and latency are flat", *flat]])
+
+
+def _summary(sides: Mapping[str, SideResults]) -> list[str]:
+    """Return the main figures after the warm-up and at the end, and every figure that has grown."""
+    plan = next(iter(sides.values())).plan
+    head = [f"{name}, {_minutes(plan, window)}" for name in sides for window in (WARM_UP_WINDOWS, WINDOWS - 1)]
+    by_side = [{growth.series: growth for growth in side.growth()} for side in sides.values()]
+    rows = []
+    for series in by_side[0]:
+        growths = [side.get(series) for side in by_side]
+        if series.in_summary or not all(growth.flat for growth in growths if growth):
+            rows.append([series.title, *(cell for growth in growths for cell in _first_and_last(growth))])
+    return _table(["Figure", *head], rows)
+
+
+def _first_and_last(growth: Growth | None) -> list[str]:
+    if growth is None:
+        return ["-", "-"]
+    last = _number(growth.last)
+    return [_number(growth.first), last if growth.flat or growth.last is None else f"**{last}** (grew)"]
+
+
+def _windows(side: SideResults) -> list[str]:
+    rows = []
+    for growth in side.growth():
+        series = growth.series
+        judgement = ["", ""]
+        if series.tolerance and growth.first is not None:
+            judgement = [_number(series.tolerance.limit(growth.first)), "Yes" if growth.flat else "**No**"]
+        rows.append([series.title, *(_number(series.of(window)) for window in side.windows), *judgement])
+    return _table(["Figure", *(_minutes(side.plan, window) for window in range(WINDOWS)), "Limit", "Flat"], rows)
