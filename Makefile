@@ -31,7 +31,7 @@ help:
 	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica; part of release-check"
 	@echo "make jepsen         test real servers under faults and noisy neighbours (twenty minutes)"
-	@echo "make bench          compare throughput, latency and costs with the real etcd (fifteen minutes)"
+	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
 	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
 	@echo "make profile        profile the leader's CPU time"
 	@echo "make proto          regenerate dqlite_py/pb after a change in proto/"

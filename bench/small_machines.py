@@ -150,7 +150,9 @@ def measure_leader_priority(machine: Machine, plan: kubernetes.Plan) -> Result:
     with throttled_cluster(Dqlite(), machine, weak_members=1) as cluster:
         weak = cluster.members[0]
         weak.command.append("--leader-priority=0")
-        cluster.start()
+        for member in cluster.members:  # one at a time, or a strong member may give up on the slowly starting one
+            member.start()
+        cluster.wait_voters()
         started_s = time.monotonic()
         eventually(lambda: cluster.leader() not in (None, weak), "a strong leader", HANDOVER_TIMEOUT_S, poll_s=0.2)
         handover_s, term = time.monotonic() - started_s, raft_term(cluster)
