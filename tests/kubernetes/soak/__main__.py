@@ -1,6 +1,6 @@
 """``python -m tests.kubernetes.soak``: run a large Kubernetes cluster for an hour, on this server and on etcd.
 
-Both run at the same time. Prints the tables, and exits with 1 if this server fails a check or if its
+Prints the tables, and exits with 1 if this server fails a check or if its
 resource use or latency grows. docs/soak-test.md describes the method.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import compileall
 import multiprocessing
-import shutil
 import signal
 import sys
 import time
@@ -21,7 +20,7 @@ from tests.kit.toolchains import NotBuilt
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.programs import programs
 from tests.kubernetes.soak.plan import REPLICAS, WINDOWS, Plan
-from tests.kubernetes.soak.records import OURS, SIDES, read_records
+from tests.kubernetes.soak.records import OURS, SIDES, complete_lines, read_records
 from tests.kubernetes.soak.report import format_report
 from tests.kubernetes.soak.side import run_side
 from tests.kubernetes.soak.verdict import SideResults
@@ -52,17 +51,16 @@ def run_sides(names: Sequence[str], plan: Plan, build_minutes: float, samples: P
             side.join()
 
 
-def report(samples: Path, *, write: bool) -> int:
-    """Print the report on a complete or partial run, and return the exit code."""
-    sides = {name: SideResults(records) for name, records in read_records(samples).items()}
+def report(samples: Sequence[Path], *, write: bool) -> int:
+    """Print the report on complete or partial runs, and return the exit code."""
+    sides = {name: SideResults(records) for name, records in read_records(*samples).items()}
     text = format_report(sides)
     print(text)
     judged = sides.get(OURS) or sides["etcd"]
     if write:
         stem = RESULTS / f"{judged.header['date']}-soak"
         stem.with_suffix(".md").write_text(text)
-        if samples.resolve() != stem.with_suffix(".jsonl"):
-            shutil.copyfile(samples, stem.with_suffix(".jsonl"))
+        stem.with_suffix(".jsonl").write_text("\n".join([*complete_lines(samples), ""]))
     return 0 if judged.passed() else 1
 
 
@@ -81,7 +79,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--directory", type=Path, help="a new directory for data, logs and samples (default: in build/)"
     )
-    parser.add_argument("--report", type=Path, metavar="SAMPLES", help="run nothing, and report on this samples file")
+    parser.add_argument(
+        "--report", type=Path, nargs="+", metavar="SAMPLES", help="run nothing, and report on these samples files"
+    )
     parser.add_argument("--write", action="store_true", help="save the report and the samples in bench/results")
     given = parser.parse_args()
     if given.pods % REPLICAS or min(given.pods, given.nodes, given.churn) <= 0 or given.minutes < MIN_MINUTES:
@@ -103,7 +103,7 @@ def main() -> int:
     except NotBuilt as missing:
         print(missing, file=sys.stderr)
         return 2
-    return report(samples, write=given.write)
+    return report([samples], write=given.write)
 
 
 if __name__ == "__main__":

@@ -9,10 +9,12 @@ from __future__ import annotations
 import json
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 Record = dict[str, Any]
+DATE_FORMAT = "%Y-%m-%d-%H%M"
 OURS = "dqlite_py"
 SIDES = (OURS, "etcd")
 
@@ -48,12 +50,20 @@ class Recorder:
         self.announce("violation", check=check, detail=detail)
 
 
-def read_records(path: Path) -> dict[str, list[Record]]:
-    """Return the records of each side. A last line that is still being written is ignored."""
+def complete_lines(paths: Sequence[Path]) -> list[str]:
+    """Return the lines of these files, without a last line that is still being written."""
+    return [line for path in paths for line in path.read_text().split("\n")[:-1]]
+
+
+def read_records(*paths: Path) -> dict[str, list[Record]]:
+    """Return the records of each side. Raises ValueError unless each side that appears has one run."""
     sides = defaultdict(list)
-    for line in path.read_text().split("\n")[:-1]:
+    for line in complete_lines(paths):
         record = json.loads(line)
         sides[record["side"]].append(record)
+    plans = [of_kind(records, "plan") for records in sides.values()]
+    if not plans or any(len(runs) != 1 or runs[0]["plan"] != plans[0][0]["plan"] for runs in plans):
+        raise ValueError("the samples must contain one run per datastore, with the same size and duration")
     return {side: sides[side] for side in SIDES if side in sides}
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 
 from tests.kubernetes.soak.plan import WARM_UP_WINDOWS, WINDOWS, Plan
-from tests.kubernetes.soak.records import of_kind
+from tests.kubernetes.soak.records import DATE_FORMAT, of_kind
 from tests.kubernetes.soak.verdict import Growth, SideResults
 
 MAX_VIOLATIONS = 20
@@ -25,12 +26,19 @@ def _conditions(sides: Mapping[str, SideResults]) -> str:
     first = next(iter(sides.values()))
     plan, header = first.plan, first.header
     products = " and ".join(f"{name} {side.header['version']}" for name, side in sides.items())
+    is_separate = _minutes_apart(sides) > plan.duration_s / 60
+    order = "" if len(sides) == 1 else f"They ran {'one after the other' if is_separate else 'at the same time'}. "
     set_up = " and ".join(str(side.last("ready").get("seconds", "-")) for side in sides.values())
     return (
         f"`make soak`: {products}, Kubernetes {header['kubernetes']}, {plan.nodes:,} nodes, {plan.pods:,} pods, "
         f"{plan.duration_s / 60:g} minutes, {header['cores']} cores shared by all processes. "
-        f"The set-up took {set_up} s. Only dqlite_py has an SQL tenant."
+        f"{order}The set-up took {set_up} s. Only dqlite_py has an SQL tenant."
     )
+
+
+def _minutes_apart(sides: Mapping[str, SideResults]) -> float:
+    starts = [datetime.strptime(side.header["date"], DATE_FORMAT) for side in sides.values()]
+    return (max(starts) - min(starts)).total_seconds() / 60
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:

@@ -27,7 +27,7 @@ from tests.kubernetes.programs import Programs
 from tests.kubernetes.soak import population, probes, sampling
 from tests.kubernetes.soak.backups import Backups
 from tests.kubernetes.soak.plan import WRITES_PER_S, Kill, Plan
-from tests.kubernetes.soak.records import OURS, Recorder
+from tests.kubernetes.soak.records import DATE_FORMAT, OURS, Recorder
 
 # Below the ranges of all other tests, so that the ports of a killed member stay free.
 PORTS = {OURS: "11000-12000", "etcd": "12000-13000"}
@@ -289,7 +289,7 @@ def run_side(name: str, plan: Plan, programs: Programs, etcd: Etcd, samples: Pat
     os.environ.update(KIT_PORTS=PORTS[name], KIT_STARTS="whole")
     recorder = Recorder(samples, name)
     versions = {"version": PRODUCT_VERSION if name == OURS else etcd.version, "kubernetes": programs.version}
-    recorder.announce("plan", plan=asdict(plan), **versions, cores=os.cpu_count(), date=time.strftime("%Y-%m-%d-%H%M"))
+    recorder.announce("plan", plan=asdict(plan), **versions, cores=os.cpu_count(), date=time.strftime(DATE_FORMAT))
     try:
         side = Side(plan, programs, None if name == OURS else etcd, recorder, samples.parent / name)
         with side.running():

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.kubernetes.soak.__main__ import run_sides
-from tests.kubernetes.soak.plan import Plan
-from tests.kubernetes.soak.records import SIDES, read_records
+from tests.docs import control_plane
+from tests.kit.processes import REPOSITORY
+from tests.kubernetes.datastore import newest_etcd
+from tests.kubernetes.soak.records import OURS, SIDES, read_records
 from tests.kubernetes.soak.verdict import SideResults
 
 
@@ -16,9 +19,13 @@ from tests.kubernetes.soak.verdict import SideResults
 @pytest.mark.process
 def test_both_datastores_pass_all_checks(tmp_path: Path) -> None:
     """Growth is only measured, not judged, because the run is too short for the warm-up."""
-    samples = tmp_path / "soak" / "samples.jsonl"
-    run_sides(SIDES, Plan(nodes=20, pods=100, replaced_pods_per_s=1, window_s=40), 0, samples)
-    records = read_records(samples)
+    control_plane.programs(build=True)
+    newest_etcd(build=True)
+    size = ["--nodes=20", "--pods=100", "--churn=1", "--minutes=4"]
+    command = [sys.executable, "-m", "tests.kubernetes.soak", *size, f"--directory={tmp_path / 'soak'}"]
+    code = subprocess.run(command, cwd=REPOSITORY, check=False).returncode
+    records = read_records(tmp_path / "soak" / "samples.jsonl")
+    assert code == (0 if SideResults(records[OURS]).passed() else 1)
     for name in SIDES:
         results = SideResults(records[name])
         assert [check for check in results.checks() if not check.passed] == [], name

@@ -15,6 +15,7 @@ from tests.kubernetes.soak.sampling import apiserver_calls
 from tests.kubernetes.soak.verdict import SideResults
 
 PLAN = Plan(window_s=60)
+HEADER = {"plan": asdict(PLAN), "version": "1", "kubernetes": "1", "cores": 2, "date": "2026-01-01-1200"}
 OPERATIONS = ("create", "update", "delete", "get")
 
 
@@ -42,9 +43,8 @@ def scrape(at_s: int) -> Record:
 
 
 def good_run() -> list[Record]:
-    header = {"plan": asdict(PLAN), "version": "1", "kubernetes": "1", "cores": 2}
     events = [
-        {"kind": "plan", "side": OURS, **header},
+        {"kind": "plan", "side": OURS, **HEADER},
         {"kind": "ready", "survivor": "n3", "seconds": 1},
         *({"kind": "kill", "leader": kill.as_leader} for kill in PLAN.kills()),
         *({"kind": "restart", "seconds": 1} for _ in range(WINDOWS)),
@@ -66,12 +66,12 @@ def failures(records: list[Record]) -> str:
     titles = [check.title for check in results.checks() if not check.passed]
     titles += [growth.series.title for growth in results.growth() if not growth.flat]
     assert results.passed() == (not titles)
-    assert ("**No**" in format_report({OURS: results})) == bool(titles)
     return "; ".join(titles)
 
 
 def test_warm_up_and_a_sawtooth_are_not_growth() -> None:
     assert failures(good_run()) == ""
+    assert "**No**" not in format_report({OURS: SideResults(good_run())})
 
 
 @pytest.mark.parametrize(
@@ -143,9 +143,22 @@ def test_missing_evidence_fails_the_run(kind: str) -> None:
 
 def test_a_run_that_crashed_while_writing_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "samples.jsonl"
-    Recorder(path, OURS).add("plan", plan=asdict(PLAN), version="1", kubernetes="1", cores=2)
+    Recorder(path, OURS).add("plan", **HEADER)
     path.write_text(path.read_text() + '{"side":"dql')
-    assert "complete" in failures(read_records(path)[OURS])
+    assert "| The run is complete | **No**" in format_report({OURS: SideResults(read_records(path)[OURS])})
+
+
+def test_separate_runs_are_combined_only_if_they_are_comparable(tmp_path: Path) -> None:
+    ours, etcd, smaller = (tmp_path / name for name in ("ours", "etcd", "smaller"))
+    Recorder(ours, OURS).add("plan", **HEADER)
+    Recorder(etcd, "etcd").add("plan", **HEADER | {"date": "2026-01-01-1330"})
+    Recorder(smaller, "etcd").add("plan", **HEADER | {"plan": asdict(Plan(nodes=5))})
+    sides = {name: SideResults(records) for name, records in read_records(etcd, ours).items()}
+    assert list(sides) == [OURS, "etcd"]
+    assert "one after the other" in format_report(sides)
+    for other in (ours, smaller):
+        with pytest.raises(ValueError, match="one run per datastore"):
+            read_records(ours, other)
 
 
 def test_the_api_servers_totals_are_summed_over_resources() -> None:
