@@ -54,8 +54,6 @@ def run_workload(store: Datastore, found: Programs, size: WorkloadSize, folder: 
             store.cluster.start()
             day.run_steps(STEPS)
             result.memory_mb = store.memory_mb()
-            for number in range(len(plane.apis)):
-                plane.collect_metrics(number)
             result.latencies = plane.calls.latencies()
         except Exception as error:  # the run on the other datastore shows which side is at fault
             result.failed = f"{type(error).__name__}: {error}"
@@ -82,12 +80,12 @@ def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[
         lines.append(_line(size.format_title(title), cells))
     total = [f"{sum(row.seconds for row in result.rows.values()):.0f}" for result in results.values()]
     lines.append(_line("Total", [*total, "", ""]))
-    lines += ["", *_head("Datastore calls of the API servers", [f"{name}, mean ms (p99)" for name in names])]
+    lines += ["", *_head("Datastore calls in the steps without restarts", [f"{name}, mean ms (p99)" for name in names])]
     for operation in sorted({one for result in results.values() for one in result.latencies}):
         found = [result.latencies.get(operation) for result in results.values()]
         told = [f"{one.mean_ms:.1f} ({one.p99_ms:.0f})" if one else "-" for one in found]
-        count = max(one.calls for one in found if one)
-        lines.append(_line(f"{count:,} {operation}", told))
+        counts = " / ".join(f"{one.calls if one else 0:,}" for one in found)
+        lines.append(_line(f"{operation}, {counts} calls", told))
     memory = [f"{result.memory_mb:.0f} MB" for result in results.values()]
     return [*lines, _line("Memory per member", memory)]
 

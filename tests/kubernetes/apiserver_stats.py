@@ -31,12 +31,12 @@ class DatastoreCallStats:
         self._buckets: defaultdict[str, Counter[float]] = defaultdict(Counter)
         self._sums_s: Counter[str] = Counter()
 
-    def add(self, metrics: str) -> None:
-        """Add the /metrics text of one API server process, taken at the end of its run."""
+    def add(self, metrics: str, sign: int = 1) -> None:
+        """Add the /metrics text of one API server process, or subtract it if ``sign`` is -1."""
         for operation, end_s, count in BUCKET.findall(metrics):
-            self._buckets[operation][float(end_s)] += int(float(count))
+            self._buckets[operation][float(end_s)] += sign * int(float(count))
         for operation, sum_s in SUM.findall(metrics):
-            self._sums_s[operation] += float(sum_s)  # type: ignore[assignment]
+            self._sums_s[operation] += sign * float(sum_s)  # type: ignore[assignment]
 
     def latencies(self) -> dict[str, Latency]:
         found = {}

@@ -12,8 +12,8 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 
@@ -256,13 +256,21 @@ class ControlPlane:
         eventually(holds, what, timeout_s, poll_s=0.2)
 
     def stop_api_server(self, number: int) -> None:
-        """Collect an API server's metrics, then stop it gracefully."""
-        self.collect_metrics(number)
+        """Stop an API server gracefully."""
         self.apiservers[number].stop()
 
-    def collect_metrics(self, number: int) -> None:
-        """Add an API server's datastore metrics. Call this once per process, when it is idle."""
-        self.calls.add(self.apis[number].text("GET", "/metrics").decode())
+    @contextmanager
+    def measuring_calls(self) -> Iterator[None]:
+        """Add the datastore calls during the block to ``calls``. No API server may stop meanwhile."""
+        self._collect_metrics(-1)
+        yield
+        self._collect_metrics(1)
+
+    def _collect_metrics(self, sign: int) -> None:
+        for process, api in zip(self.apiservers, self.apis, strict=True):
+            process.require_running()
+            if process.pid is not None:
+                self.calls.add(api.text("GET", "/metrics").decode(), sign)
 
     def errors(self) -> Counter[str]:
         """Return what the API servers logged as errors, by kind."""

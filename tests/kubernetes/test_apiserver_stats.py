@@ -53,3 +53,10 @@ def test_only_a_read_that_starts_after_the_write_counts_as_stale(asked: int, mis
     found = _audited("get", 200, 50, 60)
     assert count_stale_reads([_audited("get", 404, asked, 40), made, found]) == missed
     assert count_stale_reads([_audited("get", 404, asked, 40)]) == 0
+
+
+def test_calls_before_a_measurement_are_subtracted() -> None:
+    calls = DatastoreCallStats()
+    calls.add(METRICS, -1)
+    calls.add(METRICS.replace("} 100", "} 150").replace("} 0.2", "} 0.6"))
+    assert calls.latencies() == {"get": Latency(50, pytest.approx(8.0), 10.0)}
