@@ -295,7 +295,7 @@ def test_the_witness_retains_entries_that_the_leaders_disk_lacks(tmp_path: Path)
 def test_a_witness_refuses_calls_that_need_databases_with_not_leader() -> None:
     nobody: Any = None
     with pytest.raises(NotLeader):
-        WitnessCallRouter(nobody, nobody).serve("write", b"")
+        WitnessCallRouter(nobody, nobody).serve(2, "write", b"")
 
 
 def test_a_witness_without_a_manifest_refuses_to_start() -> None:
