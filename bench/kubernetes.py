@@ -17,6 +17,7 @@ from bench.kubernetes_cluster import CLIENTS, LoadGenerator, Objects, generator_
 from bench.kubernetes_history import History
 from bench.measure import cpu_s
 from bench.report import Result, format_cell, peer_among, ratio_to_peer
+from bench.scenarios import require_all_running
 from tests.kit.processes import Cluster
 from tests.kit.products import Product
 
@@ -104,7 +105,8 @@ def measure_load(cluster: Cluster, generator: LoadGenerator, writers: int, secon
 def measure_round(product: Product, plan: Plan, results: Result, log: Callable[[str], None]) -> None:
     """Measure a new cluster, and add a round to ``results``. The round is empty if this raises.
 
-    Raises CannotMeasure if a request fails, Violation if a check fails, and NotBuilt without Go.
+    Raises CannotMeasure if a request fails or a member exits, Violation if a check fails, and
+    NotBuilt without Go.
     """
     rounds = results.setdefault("kubernetes", {}).setdefault(product.name, [])
     rounds.append({})
@@ -115,6 +117,7 @@ def measure_round(product: Product, plan: Plan, results: Result, log: Callable[[
             samples[str(writers)] = measure_load(cluster, generator, writers, plan.seconds)
             log(f"{product.name}: Kubernetes' load, writers={writers}: {samples[str(writers)]}")
         generator.verify()
+        require_all_running(cluster)  # the clients avoid a member that is down, and may not notice
     rounds[-1] = samples
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from bench import kubernetes
 from bench.__main__ import build_parser
 from bench.failures import CannotMeasure, Violation
 from bench.kubernetes import Plan, markdown, measure_round, summarize
@@ -101,6 +104,19 @@ def test_the_report_has_ratios_of_matching_rounds_and_shows_a_failed_round() -> 
     text = markdown(results)
     assert "| Updates/s | 16 | 3,000 (1 of 2 failed) | 1,500 | 1.50 |" in text
     assert text.endswith("- stale read\n")
+
+
+def test_a_round_fails_if_a_member_has_exited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """etcd's client avoids a member that is down, so all requests may have succeeded."""
+    cluster = Mock(members=[Mock(running=True), Mock(running=False, log=lambda: b"out of memory")])
+    monkeypatch.setattr(kubernetes, "generator_program", Mock())
+    monkeypatch.setattr(kubernetes, "tls_cluster", lambda _: nullcontext(cluster))
+    monkeypatch.setattr(kubernetes, "load_generator", lambda *_: nullcontext(Mock()))
+    monkeypatch.setattr(kubernetes, "measure_load", lambda *_: {"per_s": 1000})
+    results: dict[str, Any] = {}
+    with pytest.raises(CannotMeasure, match="out of memory"):
+        measure_round(Dqlite(), Plan([1], 1.0), results, print)
+    assert results["kubernetes"]["dqlite"] == [{}]
 
 
 class DqliteWithLongElectionTimeout(Dqlite):
