@@ -24,6 +24,11 @@ class Ledger:
         self._unknown[slot].remove(value)
         self.acknowledged[slot] = value
 
+    def observe(self, slot: int, value: int) -> None:
+        """Record the result of a read. A write that has been read counts as acknowledged."""
+        if value in self._unknown[slot]:
+            self.acknowledge(slot, value)
+
     def mismatch(self, slot: int, value: int) -> str:
         """Return why a read must not return ``value`` now, or "" if it may."""
         expected = self.acknowledged.get(slot, ABSENT)

@@ -164,6 +164,7 @@ class SlotProbe:
     def _verify(self, check: str, endpoint: int, slot: int) -> None:
         with self._timings.measure(f"{self.slots.name} read"):
             value = self.slots.read(endpoint, slot)
+        self._ledger.observe(slot, value)
         if problem := self._ledger.mismatch(slot, value):
             self._violation(check, f"{self.slots.name}, endpoint {endpoint}: {problem}")
 

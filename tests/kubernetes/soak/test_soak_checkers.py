@@ -77,6 +77,25 @@ def test_a_slot_that_cannot_be_checked_is_not_overwritten() -> None:
     assert violations == ["lost write"]
 
 
+def test_a_failed_write_that_has_been_read_does_not_hide_a_later_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    slots, probe, violations = probe_after_ten_writes()
+
+    def write_without_response(*arguments: int) -> None:
+        FakeSlots.write(slots, *arguments)
+        raise RpcFailed("UNAVAILABLE", "the leader was killed")
+
+    with monkeypatch.context() as patch, suppress(RpcFailed):
+        patch.setattr(slots, "write", write_without_response)
+        probe.step()
+    failed_value = slots.replicas[0][3]
+    for _ in range(slots.count):
+        probe.step()
+    assert violations == []
+    slots.replicas[0][3] = failed_value
+    probe.verify_all()
+    assert violations == ["lost write"]
+
+
 def test_a_write_without_a_response_may_take_effect_or_not() -> None:
     ledger = Ledger()
     ledger.attempt(0, 1)

@@ -30,7 +30,11 @@ def sample(at_s: int) -> Record:
         "backups": [f"{at_s // 60}.zip"],
         "backups_mb": 50,
         "load": 1.0,
-        "latencies_ms": {f"{name} {verb}": [5.0] * 15 for name in ("key", "api", "sql") for verb in ("read", "write")},
+        "latencies_ms": {
+            f"{name} {verb}": [5.0] * count
+            for name in ("key", "api", "sql")
+            for verb, count in (("read", 30), ("write", 15))
+        },
         "failures": {},
     }
 
@@ -100,6 +104,7 @@ def each(kind: str, change: Callable[[Record], object]) -> Callable[[list[Record
         (each("sample", lambda r: r["latencies_ms"].update({"key write": [r["t"] / 10] * 15})), "put, median"),
         (each("sample", lambda r: r["latencies_ms"]["key write"].append(r["t"] * 2)), "put, p99"),
         (each("sample", lambda r: r["latencies_ms"].pop("sql write")), "is lost"),
+        (each("sample", lambda r: r["latencies_ms"].update({"api read": [5.0] * 15})), "is stale"),
         (each("sample", lambda r: r.update(backups=["0.zip"])), "Backups"),
         (each("scrape", lambda r: r["calls"]["update"].update(sum=r["t"] ** 2)), "update calls"),
         (each("scrape", lambda r: r["calls"].pop("get")), "get calls"),

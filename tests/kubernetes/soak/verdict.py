@@ -85,12 +85,14 @@ class SideResults:
         rates = {name: rate for name, rate in WRITES_PER_S.items() if self.has_sql or name != "sql"}
         writes = {name: len(self._whole.latencies_ms(f"{name} write")) for name in rates}
         enough = all(writes[name] >= MIN_PROBES * rate * self.plan.duration_s for name, rate in rates.items())
-        reads = sum(len(self._whole.latencies_ms(f"{name} read")) for name in rates)
+        reads = {name: len(self._whole.latencies_ms(f"{name} read")) for name in rates}
+        # One read precedes each write. Only the further reads follow a write at once, and can find it stale.
+        read_back = all(reads[name] - writes[name] >= MIN_PROBES * writes[name] > 0 for name in rates)
         watch, hashes = self.last("watch"), self.last("hashes").get("hashes", [])
         watched = f"{watch.get('events', 0):,} events on {watch.get('streams', 0)} streams"
         return [
             self._check("No acknowledged write is lost", enough, f"{sum(writes.values()):,} writes", "lost write"),
-            self._check("No read is stale", reads >= sum(writes.values()) > 0, f"{reads:,} reads", "stale read"),
+            self._check("No read is stale", read_back, f"{sum(reads.values()):,} reads", "stale read"),
             self._check("The watch skips and repeats nothing", watch.get("events"), watched, "watch"),
             self._check("HashKV is equal on all members", len(set(hashes)) == 1, f"{len(hashes)} members", "hash"),
         ]
