@@ -12,7 +12,7 @@ BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 
-.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes soak jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
@@ -25,7 +25,8 @@ help:
 	@echo "make sim            run the long tests and the simulator; SIM='--seeds 2000 --minutes 600' runs more"
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
 	@echo "make django         run Django's own database tests on three members (an hour)"
-	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
+	@echo "make kubernetes     run Kubernetes on this server and on etcd, then make k3s; KUBERNETES=--short is quicker"
+	@echo "make k3s            set up, upgrade and recover three real k3s servers by the manual (fifteen minutes)"
 	@echo "make soak           run 1,000 Kubernetes nodes for an hour, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
 	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
@@ -162,6 +163,11 @@ django: $(DEV)
 # The first run builds kube-apiserver and the other components, which takes half an hour.
 kubernetes: $(DEV)
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
+	$(MAKE) k3s
+
+# The first run builds k3s, which takes half an hour. A missing requirement is a failure.
+k3s: $(DEV)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s.py
 
 soak: $(DEV)
 	$(BIN)/python -m tests.kubernetes.soak $(SOAK)

@@ -17,6 +17,8 @@ and how the block runs:
 - ``unrun``: this runner skips the block, for example because it installs software.
 - ``installed``: tests/install/test_ca.py runs the block on a cluster that install.sh created, even
   if it is ``unrun`` here.
+- ``k3s``: tests/install/test_real_k3s.py runs the block with real k3s servers, even if it is
+  ``unrun`` here.
 """
 
 from __future__ import annotations
@@ -70,11 +72,15 @@ class CodeBlock:
         return next((word[len(name) + 1 :] for word in self.words if word.startswith(f"{name}=")), "")
 
 
-def code_blocks(page: Path) -> list[CodeBlock]:
-    """Return the code blocks of a page, in order."""
+def code_blocks(page: Path, heading: str = "") -> list[CodeBlock]:
+    """Return the code blocks of a page in order, or only those between ``heading`` and the next one."""
     text = page.read_text()
+    begin, end = 0, len(text)
+    if heading:
+        begin = text.index(f"# {heading}\n")
+        end = f"{text}\n##".index("\n##", begin)
     found = []
-    for fence in FENCE.finditer(text):
+    for fence in FENCE.finditer(text, begin, end):
         language, *words = fence[1].split() or [""]
         line = text.count("\n", 0, fence.start()) + 1
         found.append(CodeBlock(f"{page.name}, line {line}", language, tuple(words), fence[2]))

@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from tests.docs.pages import DOCS, CodeBlock, code_blocks
+from tests.install.k3s_servers import CONFIG, K3S_DATA, K3S_TAGS
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
 from tests.kit.processes import eventually
 from tests.kit.requirements import requires
@@ -26,21 +27,8 @@ pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)] 
 
 PAGE = DOCS / "k3s.md"
 ROWS = 500
-CONFIG = "/etc/rancher/k3s/config.yaml"
 STATE_DB = "var/lib/rancher/k3s/server/db/state.db"
-K3S_DATA = "var/lib/rancher/k3s/server"
-# k3s's build tags.
-K3S_TAGS = "netcgo,osusergo,providerless,urfave_cli_no_docs,sqlite_omit_load_extension"
-# For the full k3s server, without the other programs in its binary.
-SERVER_TAGS = f"{K3S_TAGS},no_btrfs,no_stage"
 FAILOVER_S = 60.0
-# Like k3s's own unit, for a machine that runs no containers.
-UNIT = """\
-[Service]
-Type=notify
-ExecStart=/usr/local/bin/k3s server --disable-agent --flannel-backend=none
-"""
-OBJECTS = 5
 HEALTH = "dqlite-py sql etcd -c 'SELECT 1'"
 
 
@@ -51,8 +39,8 @@ def machines(tmp_path: Path) -> Iterator[list[SystemdMachine]]:
         yield found
 
 
-def type_block(block: CodeBlock, machines: list[SystemdMachine]) -> None:
-    """Run a block on its machines, with the first machine's current token."""
+def type_block(block: CodeBlock, machines: list[SystemdMachine], preamble: str = "") -> str:
+    """Run ``preamble`` and a block on its machines, with n1's current token; return the last output."""
     for number in block.machines:
         machine, text = machines[number - 1], block.text
         if "new-disk" in block.words:
@@ -60,8 +48,9 @@ def type_block(block: CodeBlock, machines: list[SystemdMachine]) -> None:
         if re.search(r"\bTOKEN\b", text):
             text = re.sub(r"\bTOKEN\b", machines[0].check_output("cat /etc/dqlite-py/token").strip(), text)
         machine.restore_cached_program()
-        machine.check_output(text)
+        output = machine.check_output(preamble + text)
         machine.cache_program()
+    return output
 
 
 def members(machine: SystemdMachine) -> dict[str, dict[str, Any]]:
@@ -87,11 +76,11 @@ def test_the_page_makes_a_datastore_for_k3s(machines: list[SystemdMachine]) -> N
     assert re.search(rf"live\W+{live}\b", alone.check_output(f'dqlite-py sql etcd -c "{count}"'))
 
 
-def install_datastore(machines: list[SystemdMachine]) -> None:
+def install_datastore(machines: list[SystemdMachine], preamble: str = "") -> None:
     """Follow the page up to and including the block that configures k3s."""
     for block in code_blocks(PAGE):
         if block.language == "sh" and "unrun" not in block.words:
-            type_block(block, machines)
+            type_block(block, machines, preamble)
             if CONFIG in block.text:
                 return
 
@@ -162,38 +151,3 @@ def test_k3s_servers_share_their_bootstrap_data(machines: list[SystemdMachine], 
     assert len(authorities) == 1  # the second server read the first one's CAs from the datastore
     refused = machines[0].run(f"k3s-start {flags} --token=another --data-dir=/tmp/other")
     assert "encrypted with different token" in refused.stderr
-
-
-@pytest.mark.timeout(5400)  # k3s may have to be built
-def test_full_k3s_servers_survive_the_loss_of_the_leader(tmp_path: Path, may_build: bool) -> None:
-    """Two k3s servers serve Kubernetes with the page's settings while datastores lose power."""
-    requires(*SYSTEMD_MACHINES)
-    program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
-    with roots(3, tmp_path) as machines:
-        install_datastore(machines)
-        assert_kubernetes_survives(machines, program)
-
-
-def assert_kubernetes_survives(machines: list[SystemdMachine], program: Path) -> None:
-    """Write through both API servers before and after a failure; both must see every write."""
-    *serving, _ = machines
-    for machine in serving:
-        shutil.copy(program, machine.path / "local" / "k3s")
-        (machine.path / "local" / "kubectl").symlink_to("k3s")
-        (machine.path / "etc/systemd/system/k3s.service").write_text(UNIT)
-        # k3s needs a default route; nothing is there.
-        machine.check_output("ip route replace default via 10.0.0.250")
-        machine.check_output("systemctl start k3s")
-
-    def write(numbers: range) -> None:
-        for number in numbers:
-            serving[number % 2].check_output(f"kubectl create configmap c{number}")
-
-    write(range(OBJECTS))
-    lost = kill_leader(machines)
-    write(range(OBJECTS, 2 * OBJECTS))
-    lost.check_output("systemctl start dqlite-py")
-    for machine in serving:
-        found = machine.check_output("kubectl get configmaps --output=name").split()
-        assert {f"configmap/c{number}" for number in range(2 * OBJECTS)} <= {*found}
-        machine.check_output("systemctl stop k3s")

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.docs.pages import DOCS, code_blocks
+from tests.install.k3s_servers import K3S_DATA, copy_k3s, k3s_program
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
-from tests.install.test_k3s_page import K3S_DATA, SERVER_TAGS, UNIT
 from tests.kit.processes import eventually
 from tests.kit.requirements import requires
-from tests.kit.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(5400)]  # k3s is built
 NODE = '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "worker"}}'
@@ -20,14 +18,11 @@ FINALIZERS = "kubectl get node worker --output=jsonpath={.metadata.finalizers}"
 
 
 def start_k3s(machine: SystemdMachine, program: Path, settings: str) -> None:
-    shutil.copy(program, machine.path / "local/k3s")
-    (machine.path / "local/kubectl").symlink_to("k3s")
-    (machine.path / "etc/systemd/system/k3s.service").write_text(UNIT)
+    copy_k3s(machine, program)
     config = machine.path / "etc/rancher/k3s/config.yaml"
     config.parent.mkdir(parents=True)
     config.write_text(f"token: secret\netcd-snapshot-compress: true\n{settings}\n")
     machine.link_program()
-    machine.check_output("ip route replace default via 10.0.0.250")  # k3s needs one; nothing is there
     machine.check_output("systemctl daemon-reload && systemctl start k3s")
 
 
@@ -44,7 +39,7 @@ def follow_the_page(machines: list[SystemdMachine]) -> None:
 
 def test_k3s_moves_from_its_embedded_etcd(tmp_path: Path, may_build: bool) -> None:
     requires(*SYSTEMD_MACHINES)
-    program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
+    program = k3s_program(build=may_build)
     with booted(3, tmp_path) as machines:
         first, *others = machines
         start_k3s(first, program, "cluster-init: true")

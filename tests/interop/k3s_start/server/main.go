@@ -1,4 +1,4 @@
-// k3s without what it has for containers: its own server and etcd-snapshot commands, and kubectl under that name.
+// k3s without its container tools: the commands server, etcd-snapshot and secrets-encrypt, and kubectl under that name.
 package main
 
 import (
@@ -10,6 +10,7 @@ import (
 
 	"github.com/k3s-io/k3s/pkg/cli/cmds"
 	snapshot "github.com/k3s-io/k3s/pkg/cli/etcdsnapshot"
+	encrypt "github.com/k3s-io/k3s/pkg/cli/secretsencrypt"
 	"github.com/k3s-io/k3s/pkg/cli/server"
 	"github.com/k3s-io/k3s/pkg/configfilearg"
 	_ "github.com/k3s-io/k3s/pkg/executor/embed"
@@ -29,6 +30,10 @@ func main() {
 	app.Commands = []*cli.Command{
 		cmds.NewServerCommand(server.Run),
 		cmds.NewEtcdSnapshotCommands(snapshot.Delete, snapshot.List, snapshot.Prune, snapshot.Save),
+		cmds.NewSecretsEncryptCommands(
+			encrypt.Status, encrypt.Enable, encrypt.Disable,
+			encrypt.Prepare, encrypt.Rotate, encrypt.Reencrypt, encrypt.RotateKeys,
+		),
 	}
 	if err := app.Run(configfilearg.MustParse(os.Args)); err != nil {
 		log.Fatal(err)
