@@ -132,6 +132,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     background = (
         process.notify_systemd_forever(),
         memory.trim_heap_periodically(),
+        memory.collect_garbage_periodically(),
         _exit_despite_statements(process.stop),
         TENANT_THROTTLE.monitor_loop_lag(
             config.limits.sql_min_cpu_percent / 100, process.revision_and_range_request_count

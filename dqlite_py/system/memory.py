@@ -1,14 +1,16 @@
-"""The memory limit of this process, and malloc tuning that returns freed memory to the system."""
+"""The memory limit of this process, and the tuning and periodic work that return unused memory to the system."""
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 import os
 
 MMAP_THRESHOLD_BYTES = 4 * 1024 * 1024  # each large put allocates smaller blocks about ten times
 TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024
 TRIM_INTERVAL_S = 10.0
+COLLECTION_INTERVAL_S = 60.0
 MAX_MALLOC_ARENAS = 2  # the event loop's, and one for all other threads; each retains freed memory
 _MINOR_FAULTS = 7  # the field of /proc/PID/stat, counted after the command's name
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # the M_* constants of glibc's malloc.h
@@ -84,3 +86,15 @@ async def trim_heap_periodically() -> None:
     while True:
         await asyncio.sleep(TRIM_INTERVAL_S)
         await asyncio.to_thread(trim_heap)
+
+
+async def collect_garbage_periodically() -> None:
+    """Run a full garbage collection every ``COLLECTION_INTERVAL_S`` until cancelled.
+
+    Python starts one only when the number of live objects has grown, which under a steady load may
+    take days. Until then, a long-lived connection that ended with an error stays in a reference
+    cycle with the error's traceback, and keeps its buffers.
+    """
+    while True:
+        await asyncio.sleep(COLLECTION_INTERVAL_S)
+        gc.collect()

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import platform
 import subprocess
 import sys
+import weakref
 
+from dqlite_py.system import memory
+from tests.kit.loop import run_virtual
 from tests.kit.requirements import requires, unavailable
 
 BLOCKS = """
@@ -33,3 +38,26 @@ def test_a_live_block_does_not_retain_the_free_ones_below_it() -> None:
     by_itself, returned = map(float, told.split())
     assert by_itself < 10
     assert returned > 40
+
+
+def test_a_cycle_of_old_objects_is_freed_although_nothing_is_allocated() -> None:
+    class Connection:
+        pass
+
+    async def main() -> None:
+        connection = Connection()
+        connection.error, probe = connection, weakref.ref(connection)
+        gc.collect(1)  # moves it to the oldest generation
+        del connection
+        collecting = asyncio.ensure_future(memory.collect_garbage_periodically())
+        await asyncio.sleep(memory.COLLECTION_INTERVAL_S - 1)
+        assert probe() is not None
+        await asyncio.sleep(2)
+        assert probe() is None
+        collecting.cancel()
+
+    gc.disable()
+    try:
+        run_virtual(main)
+    finally:
+        gc.enable()
