@@ -66,9 +66,9 @@ def report(samples: Sequence[Path], *, write: bool) -> int:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.kubernetes.soak", description=__doc__)
-    parser.add_argument("--on", choices=[*SIDES, "both"], default="both")
-    parser.add_argument("--nodes", type=int, default=Plan.nodes)
-    parser.add_argument("--pods", type=int, default=Plan.pods, help=f"a multiple of {REPLICAS}")
+    parser.add_argument("--on", choices=[*SIDES, "both"], default="both", help="the datastore to test (default: both)")
+    parser.add_argument("--nodes", type=int, default=Plan.nodes, help="simulated nodes (default: %(default)s)")
+    parser.add_argument("--pods", type=int, default=Plan.pods, help=f"a multiple of {REPLICAS} (default: {Plan.pods})")
     parser.add_argument("--churn", type=float, default=Plan.replaced_pods_per_s, help="pods replaced per second")
     parser.add_argument(
         "--minutes", type=float, default=60, help="duration; kills, compactions and backups scale with it (default: 60)"
