@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import platform
 import re
@@ -431,18 +432,31 @@ def add_product_arguments(subparser: argparse.ArgumentParser, default: str) -> N
     subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
 
 
-def integers(text: str) -> list[int]:
-    return [int(word) for word in text.split(",")]
+def positive_number(text: str) -> float:
+    if not 0 < float(text) < math.inf:
+        raise argparse.ArgumentTypeError(f"{text} is not a positive number")
+    return float(text)
+
+
+def positive_integer(text: str) -> int:
+    positive_number(text)
+    return int(text)
+
+
+def positive_integers(text: str) -> list[int]:
+    return [positive_integer(word) for word in text.split(",")]
 
 
 def add_kubernetes_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     objects = Objects()
     subparser.set_defaults(command=run_kubernetes)
-    subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=4.0, help="duration of each load")
-    subparser.add_argument("--writers", type=integers, default=kubernetes.WRITERS, help="such as 1,16,64")
-    subparser.add_argument("--objects", type=int, default=objects.number, help="number of objects")
-    subparser.add_argument("--bytes", type=int, default=objects.size_bytes, help="size of an object, at least 2000")
+    subparser.add_argument("--rounds", type=positive_integer, default=5)
+    subparser.add_argument("--seconds", type=positive_number, default=4.0, help="duration of each load")
+    subparser.add_argument("--writers", type=positive_integers, default=kubernetes.WRITERS, help="such as 1,16,64")
+    subparser.add_argument("--objects", type=positive_integer, default=objects.number, help="number of objects")
+    subparser.add_argument(
+        "--bytes", type=positive_integer, default=objects.size_bytes, help="size of an object, at least 2000"
+    )
     add_product_arguments(subparser, "dqlite,etcd-newer")
     subparser.add_argument("--out", type=Path, default=results)
 
@@ -451,15 +465,15 @@ def add_small_machine_arguments(subparser: argparse.ArgumentParser, results: Pat
     machine = small_machines.Machine()
     add_kubernetes_arguments(subparser, results)
     subparser.set_defaults(command=run_small_machines, rounds=6)
-    subparser.add_argument("--cores", type=float, default=machine.cores, help="CPU limit of each member")
-    subparser.add_argument("--sync-ms", type=float, default=machine.sync_ms, help="delay of each sync")
+    subparser.add_argument("--cores", type=positive_number, default=machine.cores, help="CPU limit of each member")
+    subparser.add_argument("--sync-ms", type=positive_number, default=machine.sync_ms, help="delay of each sync")
 
 
 def add_profile_arguments(subparser: argparse.ArgumentParser) -> None:
     subparser.set_defaults(command=run_profile)
     subparser.add_argument("--kind", choices=(*KINDS, KUBERNETES), default="put")
     subparser.add_argument("--concurrency", type=int, default=64)
-    subparser.add_argument("--seconds", type=float, default=10.0)
+    subparser.add_argument("--seconds", type=positive_number, default=10.0)
     subparser.add_argument("--follower", action="store_true", help="sample a follower instead of the leader")
     subparser.add_argument("--rows", type=int, default=20)
     subparser.add_argument("--out", type=Path)
@@ -467,8 +481,8 @@ def add_profile_arguments(subparser: argparse.ArgumentParser) -> None:
 
 def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run)
-    subparser.add_argument("--rounds", type=int, default=3)
-    subparser.add_argument("--seconds", type=float, default=3.0, help="duration of each load")
+    subparser.add_argument("--rounds", type=positive_integer, default=3)
+    subparser.add_argument("--seconds", type=positive_number, default=3.0, help="duration of each load")
     subparser.add_argument("--concurrency", default="1,16,64,256")
     subparser.add_argument("--idle-seconds", type=float, default=8.0)
     subparser.add_argument("--kills", type=int, default=5, help="number of leader kills in the failover scenario")
@@ -496,8 +510,8 @@ def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> N
 
 def add_sql_peers_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_sql_peers)
-    subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=1.5, help="duration of each load")
+    subparser.add_argument("--rounds", type=positive_integer, default=5)
+    subparser.add_argument("--seconds", type=positive_number, default=1.5, help="duration of each load")
     subparser.add_argument("--only", nargs="+", choices=sql_peers.OPERATIONS, default=sql_peers.OPERATIONS)
     subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
     subparser.add_argument("--out", type=Path, default=results)
@@ -514,7 +528,7 @@ def add_rewind_arguments(subparser: argparse.ArgumentParser, results: Path) -> N
 def add_fast_path_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_fast_paths)
     subparser.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
-    subparser.add_argument("--rounds", type=int, default=21)
+    subparser.add_argument("--rounds", type=positive_integer, default=21)
     subparser.add_argument("--scale", type=float, default=1.0, help="factor on the requests per sample")
     subparser.add_argument("--out", type=Path, default=results)
 
@@ -528,15 +542,15 @@ def build_parser() -> argparse.ArgumentParser:
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
     subparser = commands.add_parser("sql", help="compare SQL with plain sqlite3 and write a report")
     subparser.set_defaults(command=run_sql)
-    subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=0.4, help="duration of each load")
+    subparser.add_argument("--rounds", type=positive_integer, default=5)
+    subparser.add_argument("--seconds", type=positive_number, default=0.4, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
     add_sql_peers_arguments(commands.add_parser("sql-peers", help="compare SQL with Canonical's dqlite"), results)
     subparser = commands.add_parser("http", help="compare SQL over HTTP with etcd's puts")
     add_etcd_argument(subparser)
     subparser.set_defaults(command=run_http)
-    subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=1.0, help="duration of each load")
+    subparser.add_argument("--rounds", type=positive_integer, default=5)
+    subparser.add_argument("--seconds", type=positive_number, default=1.0, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
     subparser = commands.add_parser("growth", help="compare operations on many keys with etcd")
     add_growth_arguments(subparser, results)
@@ -550,8 +564,8 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.set_defaults(command=run_links)
     subparser.add_argument("--members", default="3,1,5,7", help="cluster sizes, comma-separated")
     subparser.add_argument("--round-trips", default="1,10,50,100", help="round-trip times in ms, comma-separated")
-    subparser.add_argument("--rounds", type=int, default=3)
-    subparser.add_argument("--seconds", type=float, default=1.0, help="duration of each load")
+    subparser.add_argument("--rounds", type=positive_integer, default=3)
+    subparser.add_argument("--seconds", type=positive_number, default=1.0, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
     add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     subparser = commands.add_parser("report", help="regenerate a report from its JSON results")

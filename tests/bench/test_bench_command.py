@@ -31,6 +31,13 @@ def test_an_unknown_name_is_refused(flag: str, tmp_path: Path, capsys: pytest.Ca
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("flag", ["--rounds=0", "--writers=1,0", "--seconds=nan", "--cores=-1", "--objects=1.5"])
+def test_a_size_that_would_measure_nothing_is_refused(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        command.build_parser().parse_args(["small-machines", flag])
+    assert f"argument {flag.partition('=')[0]}: " in capsys.readouterr().err
+
+
 def test_a_server_that_fails_to_start_is_reported_and_fails_the_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

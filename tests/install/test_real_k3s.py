@@ -258,7 +258,9 @@ STEPS = {step.__name__: step for step in (upgrade, failover, snapshot, rotation,
 
 
 def test_k3s_keeps_its_objects_through_upgrade_and_recovery(tmp_path: Path, may_build: bool) -> None:
-    steps = [STEPS[name] for name in (os.environ.get("K3S_STEPS") or ",".join(STEPS)).split(",")]
+    names = (os.environ.get("K3S_STEPS") or ",".join(STEPS)).split(",")
+    assert set(names) <= set(STEPS), f"K3S_STEPS takes a list of {', '.join(STEPS)}"
+    steps = [STEPS[name] for name in names]
     k3s = k3s_program(build=may_build)
     with roots(3, tmp_path) as machines:
         print(f"\nlogs: {tmp_path}/m*/root/var/log/units")

@@ -51,9 +51,19 @@ def run_sides(names: Sequence[str], plan: Plan, build_minutes: float, samples: P
             side.join()
 
 
-def report(samples: Sequence[Path], *, write: bool) -> int:
-    """Print the report on complete or partial runs, and return the exit code."""
-    sides = {name: SideResults(records) for name, records in read_records(*samples).items()}
+def report(samples: Sequence[Path], *, write: bool, expected: Sequence[str] = ()) -> int:
+    """Print the report on complete or partial runs, and return the exit code.
+
+    The samples must have a run on each of the ``expected`` datastores.
+    """
+    try:
+        sides = {name: SideResults(records) for name, records in read_records(*samples).items()}
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        print(f"cannot read the samples in {', '.join(map(str, samples))}: {error!r}", file=sys.stderr)
+        return 2
+    if missing := [name for name in expected if name not in sides]:
+        print(f"the run on {missing[0]} did not start", file=sys.stderr)
+        return 1
     text = format_report(sides)
     print(text)
     judged = sides.get(OURS) or sides["etcd"]
@@ -86,6 +96,9 @@ def parse_arguments() -> argparse.Namespace:
     given = parser.parse_args()
     if given.pods % REPLICAS or min(given.pods, given.nodes, given.churn) <= 0 or given.minutes < MIN_MINUTES:
         parser.error(f"sizes must be positive, --pods a multiple of {REPLICAS}, and --minutes at least {MIN_MINUTES}")
+    of_a_run = ("on", "nodes", "pods", "churn", "minutes", "build_minutes", "directory")
+    if given.report and any(getattr(given, name) != parser.get_default(name) for name in of_a_run):
+        parser.error("--report can be combined only with --write")
     if given.directory and given.directory.exists():
         parser.error(f"{given.directory} already exists")
     return given
@@ -98,12 +111,13 @@ def main() -> int:
     folder = given.directory or REPOSITORY / "build" / time.strftime("soak-%Y-%m-%d-%H%M%S")
     samples = folder.resolve() / "samples.jsonl"
     plan = Plan(given.nodes, given.pods, given.churn, 60 * given.minutes / WINDOWS)
+    names = SIDES if given.on == "both" else [given.on]
     try:
-        run_sides(SIDES if given.on == "both" else [given.on], plan, given.build_minutes, samples)
+        run_sides(names, plan, given.build_minutes, samples)
     except NotBuilt as missing:
         print(missing, file=sys.stderr)
         return 2
-    return report([samples], write=given.write)
+    return report([samples], write=given.write, expected=names)
 
 
 if __name__ == "__main__":

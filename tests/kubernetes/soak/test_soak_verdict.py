@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kubernetes.soak.__main__ import report
 from tests.kubernetes.soak.plan import WINDOWS, Plan
 from tests.kubernetes.soak.records import OURS, Record, Recorder, of_kind, read_records
 from tests.kubernetes.soak.report import format_report
@@ -176,3 +177,20 @@ def test_the_api_servers_totals_are_summed_over_resources() -> None:
     totals = apiserver_calls("\n".join(lines))
     assert totals["calls"]["update"] == {"count": 1_000_005, "sum": 0.5}
     assert (totals["lease_renewals"], totals["pods_created"]) == (1_000_000, 3)
+
+
+@pytest.mark.parametrize("content", [None, "", "text\n", "{}\n", "[]\n"])
+def test_an_unreadable_samples_file_is_reported_in_one_line(content, tmp_path, capsys) -> None:
+    path = tmp_path / "samples.jsonl"
+    if content is not None:
+        path.write_text(content)
+    assert report([path], write=False) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert str(path) in line
+
+
+def test_a_datastore_that_never_started_fails_the_run(tmp_path, capsys) -> None:
+    path = tmp_path / "samples.jsonl"
+    Recorder(path, "etcd").add("plan", **HEADER)
+    assert report([path], write=False, expected=[OURS, "etcd"]) == 1
+    assert capsys.readouterr().err == "the run on dqlite_py did not start\n"
