@@ -26,8 +26,7 @@ def _conditions(sides: Mapping[str, SideResults]) -> str:
     first = next(iter(sides.values()))
     plan, header = first.plan, first.header
     products = " and ".join(f"{name} {side.header['version']}" for name, side in sides.items())
-    is_separate = _minutes_apart(sides) > plan.duration_s / 60
-    order = "" if len(sides) == 1 else f"They ran {'one after the other' if is_separate else 'at the same time'}. "
+    order = "" if len(sides) == 1 else f"Their set-ups began {_minutes_apart(sides):.0f} minutes apart. "
     set_up = " and ".join(str(side.last("ready").get("seconds", "-")) for side in sides.values())
     return (
         f"`make soak`: {products}, Kubernetes {header['kubernetes']}, {plan.nodes:,} nodes, {plan.pods:,} pods, "
