@@ -263,7 +263,7 @@ def test_k3s_keeps_its_objects_through_upgrade_and_recovery(tmp_path: Path, may_
     steps = [STEPS[name] for name in names]
     k3s = k3s_program(build=may_build)
     with roots(3, tmp_path) as machines:
-        print(f"\nlogs: {tmp_path}/m*/root/var/log/units")
+        print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
         cluster = Cluster(machines, k3s)
         set_up(cluster, from_release=upgrade in steps)
         cluster.verify()

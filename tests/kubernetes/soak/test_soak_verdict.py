@@ -161,7 +161,7 @@ def test_separate_runs_are_combined_only_if_they_are_comparable(tmp_path: Path) 
     Recorder(smaller, "etcd").add("plan", **HEADER | {"plan": asdict(Plan(nodes=5))})
     sides = {name: SideResults(records) for name, records in read_records(etcd, ours).items()}
     assert list(sides) == [OURS, "etcd"]
-    assert "minutes apart" in format_report(sides)
+    assert "90 minutes apart" in format_report(sides)
     for other in (ours, smaller):
         with pytest.raises(ValueError, match="one run per datastore"):
             read_records(ours, other)
