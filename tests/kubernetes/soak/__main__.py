@@ -1,4 +1,4 @@
-"""``python -m tests.kubernetes.soak``: run a large Kubernetes cluster for an hour, on this server and on etcd.
+"""``python -m tests.kubernetes.soak``: run a large Kubernetes cluster for 70 minutes, on this server and on etcd.
 
 Prints the tables, and exits with 1 if this server fails a check or if its
 resource use or latency grows. docs/soak-test.md describes the method.
@@ -19,7 +19,7 @@ from tests.kit.processes import REPOSITORY
 from tests.kit.toolchains import NotBuilt
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.programs import programs
-from tests.kubernetes.soak.plan import REPLICAS, WINDOWS, Plan
+from tests.kubernetes.soak.plan import REPLICAS, Plan
 from tests.kubernetes.soak.records import OURS, SIDES, complete_lines, read_records
 from tests.kubernetes.soak.report import format_report
 from tests.kubernetes.soak.side import run_side
@@ -81,7 +81,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--pods", type=int, default=Plan.pods, help=f"a multiple of {REPLICAS} (default: {Plan.pods})")
     parser.add_argument("--churn", type=float, default=Plan.replaced_pods_per_s, help="pods replaced per second")
     parser.add_argument(
-        "--minutes", type=float, default=60, help="duration; kills, compactions and backups scale with it (default: 60)"
+        "--minutes", type=float, default=70, help="duration; kills, compactions and backups scale with it (default: 70)"
     )
     parser.add_argument(
         "--build-minutes", type=float, default=0, help="time limit for building Kubernetes (default: 0, no build)"
@@ -110,7 +110,7 @@ def main() -> int:
         return report(given.report, write=given.write)
     folder = given.directory or REPOSITORY / "build" / time.strftime("soak-%Y-%m-%d-%H%M%S")
     samples = folder.resolve() / "samples.jsonl"
-    plan = Plan(given.nodes, given.pods, given.churn, 60 * given.minutes / WINDOWS)
+    plan = Plan(given.nodes, given.pods, given.churn, 60 * given.minutes / Plan.windows)
     names = SIDES if given.on == "both" else [given.on]
     try:
         run_sides(names, plan, given.build_minutes, samples)

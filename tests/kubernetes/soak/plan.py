@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-WINDOWS = 6
 WARM_UP_WINDOWS = 2
 LEASE_RENEWAL_S = 10.0
 REPLICAS = 50  # of each Deployment
@@ -29,16 +28,17 @@ class Kill:
 
 @dataclass(frozen=True)
 class Plan:
-    """A run of ``WINDOWS`` windows, each with one kill and two compactions."""
+    """A run of equally long windows, each with one kill and two compactions."""
 
     nodes: int = 1000
     pods: int = 10_000
     replaced_pods_per_s: float = 2.0
     window_s: float = 600.0
+    windows: int = 7
 
     @property
     def duration_s(self) -> float:
-        return WINDOWS * self.window_s
+        return self.windows * self.window_s
 
     @property
     def compaction_s(self) -> float:
@@ -58,5 +58,5 @@ class Plan:
         """Return one kill for the middle of each window. Two of every three kill a leader."""
         return [
             Kill(window % 2, window % 3 != 1, *((window + part) * self.window_s for part in (0.4, 0.5, 0.55)))
-            for window in range(WINDOWS)
+            for window in range(self.windows)
         ]

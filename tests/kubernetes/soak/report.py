@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 
-from tests.kubernetes.soak.plan import WARM_UP_WINDOWS, WINDOWS, Plan
+from tests.kubernetes.soak.plan import WARM_UP_WINDOWS, Plan
 from tests.kubernetes.soak.records import DATE_FORMAT, of_kind
 from tests.kubernetes.soak.verdict import Growth, SideResults
 
@@ -27,10 +27,11 @@ def _conditions(sides: Mapping[str, SideResults]) -> str:
     plan, header = first.plan, first.header
     products = " and ".join(f"{name} {side.header['version']}" for name, side in sides.items())
     order = "" if len(sides) == 1 else f"Their set-ups began {_minutes_apart(sides):.0f} minutes apart. "
+    minutes = " and ".join(f"{side.plan.duration_s / 60:g}" for side in sides.values())
     set_up = " and ".join(str(side.last("ready").get("seconds", "-")) for side in sides.values())
     return (
         f"`make soak`: {products}, Kubernetes {header['kubernetes']}, {plan.nodes:,} nodes, {plan.pods:,} pods, "
-        f"{plan.duration_s / 60:g} minutes, {header['cores']} cores shared by all processes. "
+        f"{minutes} minutes, {header['cores']} cores shared by all processes. "
         f"{order}The set-up took {set_up} s. Only dqlite_py has an SQL tenant."
     )
 
@@ -66,8 +67,11 @@ def _checks(sides: Mapping[str, SideResults]) -> list[str]:
 
 def _summary(sides: Mapping[str, SideResults]) -> list[str]:
     """Return the main figures after the warm-up and at the end, and every figure that has grown."""
-    plan = next(iter(sides.values())).plan
-    head = [f"{name}, {_minutes(plan, window)}" for name in sides for window in (WARM_UP_WINDOWS, WINDOWS - 1)]
+    head = [
+        f"{name}, {_minutes(side.plan, window)}"
+        for name, side in sides.items()
+        for window in (WARM_UP_WINDOWS, side.plan.windows - 1)
+    ]
     by_side = [{growth.series: growth for growth in side.growth()} for side in sides.values()]
     rows = []
     for series in by_side[0]:
@@ -92,4 +96,5 @@ def _windows(side: SideResults) -> list[str]:
         if series.tolerance and growth.first is not None:
             judgement = [_number(series.tolerance.limit(growth.first)), "Yes" if growth.flat else "**No**"]
         rows.append([series.title, *(_number(series.of(window)) for window in side.windows), *judgement])
-    return _table(["Figure", *(_minutes(side.plan, window) for window in range(WINDOWS)), "Limit", "Flat"], rows)
+    periods = [_minutes(side.plan, window) for window in range(side.plan.windows)]
+    return _table(["Figure", *periods, "Limit", "Flat"], rows)

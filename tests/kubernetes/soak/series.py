@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from tests.kubernetes.soak.plan import WARM_UP_WINDOWS
 from tests.kubernetes.soak.records import Record
 
 
@@ -30,6 +31,9 @@ class Window:
 
     def database_mb(self, field: str) -> list[float]:
         return [size / 1e6 for size in _largest(self.scrapes, field)]
+
+    def backups_mb(self) -> list[float]:
+        return [sample["backups_mb"] for sample in self.samples]
 
     def latencies_ms(self, name: str) -> list[float]:
         return [value for sample in self.samples for value in sample["latencies_ms"].get(name, ())]
@@ -87,7 +91,10 @@ class Tolerance:
 
 @dataclass(frozen=True)
 class Series:
-    """One figure per window. Without a tolerance, it is reported but not judged."""
+    """One figure per window, which is compared with its value in ``baseline_window``.
+
+    Without a tolerance, the figure is reported but not judged.
+    """
 
     title: str
     values: Callable[[Window], Sequence[float]]
@@ -95,6 +102,7 @@ class Series:
     statistic: Callable[[Sequence[float]], float] = statistics.median
     needs_sql: bool = False
     in_summary: bool = True
+    baseline_window: int = WARM_UP_WINDOWS
 
     def of(self, window: Window) -> float | None:
         """Return the figure, or None if the window has no measurement of it."""
@@ -136,7 +144,10 @@ SERIES = (
     Series("Peak of the data directory, MB", lambda w: w.largest("disk_mb"), None, max, in_summary=False),
     Series("Database, MB", lambda w: w.database_mb("database_bytes"), DATA),
     Series("Database without free pages, MB", lambda w: w.database_mb("database_used_bytes"), in_summary=False),
-    Series("Retained backups, MB", lambda w: [sample["backups_mb"] for sample in w.samples], DATA),
+    # The retained backups are up to one window old, so they reflect the warm-up for one window longer.
+    Series(
+        "Retained backups (baseline one window later), MB", Window.backups_mb, DATA, baseline_window=WARM_UP_WINDOWS + 1
+    ),
     Series("File descriptors", lambda w: w.largest("fds"), DESCRIPTORS),
     Series("Threads", lambda w: w.largest("threads"), THREADS),
     *map(_call_series, ("create", "update", "delete", "get")),

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.kubernetes.soak.__main__ import report
-from tests.kubernetes.soak.plan import WINDOWS, Plan
+from tests.kubernetes.soak.plan import Plan
 from tests.kubernetes.soak.records import OURS, Record, Recorder, of_kind, read_records
 from tests.kubernetes.soak.report import format_report
 from tests.kubernetes.soak.sampling import apiserver_calls
@@ -52,7 +52,7 @@ def good_run() -> list[Record]:
         {"kind": "plan", "side": OURS, **HEADER},
         {"kind": "ready", "survivor": "n3", "seconds": 1},
         *({"kind": "kill", "leader": kill.as_leader} for kill in PLAN.kills()),
-        *({"kind": "restart", "seconds": 1} for _ in range(WINDOWS)),
+        *({"kind": "restart", "seconds": 1} for _ in range(PLAN.windows)),
         {"kind": "watch", "events": 9, "streams": 7},
         {"kind": "hashes", "hashes": [7, 7, 7]},
         {"kind": "population", "nodes": PLAN.nodes, "pods": PLAN.pods, "pod_bytes": 3000},
@@ -61,8 +61,8 @@ def good_run() -> list[Record]:
     ]
     return [
         *({**event, "t": None} for event in events),
-        *({**sample(at_s), "t": at_s} for at_s in range(0, 360, 3)),
-        *({**scrape(at_s), "t": at_s} for at_s in range(0, 360, 12)),
+        *({**sample(at_s), "t": at_s} for at_s in range(0, PLAN.duration_s, 3)),
+        *({**scrape(at_s), "t": at_s} for at_s in range(0, PLAN.duration_s, 12)),
     ]
 
 
@@ -93,6 +93,14 @@ def test_a_slow_leak_in_one_member_is_growth(field: str, per_window: float, titl
     for record in of_kind(records, "sample"):
         record["members"]["n3"][field] += per_window * record["t"] / PLAN.window_s
     assert title in failures(records)
+
+
+@pytest.mark.parametrize(("growing_until_s", "flat"), [(180, True), (PLAN.duration_s, False)])
+def test_retained_backups_may_grow_only_while_they_date_from_the_warm_up(growing_until_s: int, flat: bool) -> None:
+    records = good_run()
+    for record in of_kind(records, "sample"):
+        record["backups_mb"] = 50 + 2.5 * min(record["t"], growing_until_s) / PLAN.window_s
+    assert ("Retained backups" not in failures(records)) == flat
 
 
 def each(kind: str, change: Callable[[Record], object]) -> Callable[[list[Record]], object]:
@@ -157,11 +165,13 @@ def test_a_run_that_crashed_while_writing_is_reported(tmp_path: Path) -> None:
 def test_separate_runs_are_combined_only_if_they_are_comparable(tmp_path: Path) -> None:
     ours, etcd, smaller = (tmp_path / name for name in ("ours", "etcd", "smaller"))
     Recorder(ours, OURS).add("plan", **HEADER)
-    Recorder(etcd, "etcd").add("plan", **HEADER | {"date": "2026-01-01-1330"})
+    Recorder(etcd, "etcd").add("plan", **HEADER | {"date": "2026-01-01-1330", "plan": asdict(PLAN) | {"windows": 6}})
     Recorder(smaller, "etcd").add("plan", **HEADER | {"plan": asdict(Plan(nodes=5))})
     sides = {name: SideResults(records) for name, records in read_records(etcd, ours).items()}
     assert list(sides) == [OURS, "etcd"]
-    assert "90 minutes apart" in format_report(sides)
+    text = format_report(sides)
+    assert "90 minutes apart" in text
+    assert "| dqlite_py, 6–7 min | etcd, 2–3 min | etcd, 5–6 min |" in text
     for other in (ours, smaller):
         with pytest.raises(ValueError, match="one run per datastore"):
             read_records(ours, other)

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tests.kubernetes.soak.plan import LEASE_RENEWAL_S, WARM_UP_WINDOWS, WINDOWS, WRITES_PER_S, Plan
+from tests.kubernetes.soak.plan import LEASE_RENEWAL_S, WRITES_PER_S, Plan
 from tests.kubernetes.soak.records import OURS, Record, of_kind
 from tests.kubernetes.soak.series import SERIES, Series, Window
 
 MIN_LOAD = 0.9  # of the planned lease renewals and pod replacements
 MIN_PROBES = 0.75  # of the planned writes and samples; a direct write fails while its member is down
-MIN_COMPACTIONS = 9  # of 12: the API server's first one removes nothing, and a kill can interrupt one
-MIN_LEADER_KILLS = 3  # of 4: an election can come between the transfer and the kill
+MAX_MISSED_COMPACTIONS = 3  # the API server's first one removes nothing, and a kill can interrupt one
+MAX_MISSED_LEADER_KILLS = 1  # an election can come between the transfer and the kill
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class Check:
 
 @dataclass(frozen=True)
 class Growth:
-    """A figure in the first window after the warm-up, and in the last window."""
+    """A figure in its baseline window, and in the last window."""
 
     series: Series
     first: float | None
@@ -48,8 +48,8 @@ class SideResults:
         self.plan = Plan(**self.header["plan"])
         self.has_sql = self.header["side"] == OURS
         self.series = [series for series in SERIES if self.has_sql or not series.needs_sql]
-        length_s = self.plan.window_s
-        self.windows = [self._window(number * length_s, (number + 1) * length_s) for number in range(WINDOWS)]
+        length_s, count = self.plan.window_s, self.plan.windows
+        self.windows = [self._window(number * length_s, (number + 1) * length_s) for number in range(count)]
         self._whole = self._window(0, self.plan.duration_s)
 
     def last(self, kind: str) -> Record:
@@ -61,8 +61,10 @@ class SideResults:
         return Window(of_kind(inside, "sample"), of_kind(inside, "scrape"), self.last("ready").get("survivor", ""))
 
     def growth(self) -> list[Growth]:
-        first, last = self.windows[WARM_UP_WINDOWS], self.windows[-1]
-        return [Growth(series, series.of(first), series.of(last)) for series in self.series]
+        return [
+            Growth(series, series.of(self.windows[series.baseline_window]), series.of(self.windows[-1]))
+            for series in self.series
+        ]
 
     def checks(self) -> list[Check]:
         """Return all checks except those of growth."""
@@ -100,7 +102,8 @@ class SideResults:
     def _operations(self) -> list[Check]:
         kills, restarts = of_kind(self.records, "kill"), of_kind(self.records, "restart")
         leaders = sum(kill["leader"] for kill in kills)
-        recovered = len(kills) == len(restarts) == WINDOWS and leaders >= MIN_LEADER_KILLS
+        min_leaders = sum(kill.as_leader for kill in self.plan.kills()) - MAX_MISSED_LEADER_KILLS
+        recovered = len(kills) == len(restarts) == self.plan.windows and leaders >= min_leaders
         slowest_s = max((restart["seconds"] for restart in restarts), default=0)
         killed = f"{len(kills)} kills, {leaders} of leaders; caught up within {slowest_s} s"
         samples, survivor = self._whole.samples, self._whole.survivor
@@ -110,11 +113,12 @@ class SideResults:
         saved = backups >= planned - 1 and self.last("backups verified")
         scraped = [scrape["members"][survivor] for scrape in self._whole.scrapes if survivor in scrape["members"]]
         compactions = max(0, len({metrics["compact_revision"] for metrics in scraped}) - 1)
+        compacted = compactions >= round(self.plan.duration_s / self.plan.compaction_s) - MAX_MISSED_COMPACTIONS
         return [
             self._check("Killed members recover", recovered, killed, "kills"),
             self._check("No other member exits", samples, f"{len(samples):,} samples", "member exit"),
             self._check("Backups are saved and can be restored", saved, f"{backups} backups", "backups"),
-            self._check("The history is compacted", compactions >= MIN_COMPACTIONS, f"{compactions} compactions"),
+            self._check("The history is compacted", compacted, f"{compactions} compactions"),
         ]
 
     def _load(self) -> list[Check]:
