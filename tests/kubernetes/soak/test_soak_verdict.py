@@ -13,7 +13,7 @@ from tests.kubernetes.soak.plan import Plan
 from tests.kubernetes.soak.records import OURS, Record, Recorder, of_kind, read_records
 from tests.kubernetes.soak.report import format_report
 from tests.kubernetes.soak.sampling import apiserver_calls
-from tests.kubernetes.soak.verdict import SideResults
+from tests.kubernetes.soak.verdict import TOO_FEW, SideResults
 
 PLAN = Plan(window_s=60)
 HEADER = {"plan": asdict(PLAN), "version": "1", "kubernetes": "1", "cores": 2, "date": "2026-01-01-1200"}
@@ -153,6 +153,14 @@ def test_each_violation_fails_the_run(check: str) -> None:
 @pytest.mark.parametrize("kind", sorted({record["kind"] for record in good_run()} - {"plan"}))
 def test_missing_evidence_fails_the_run(kind: str) -> None:
     assert failures([record for record in good_run() if record["kind"] != kind])
+
+
+def test_the_report_distinguishes_too_few_writes_from_a_lost_write() -> None:
+    overloaded = good_run()
+    each("sample", lambda r: r["latencies_ms"].pop("sql write"))(overloaded)
+    lost = [*good_run(), {"kind": "violation", "t": 1, "check": "lost write", "detail": ""}]
+    assert TOO_FEW in format_report({OURS: SideResults(overloaded)})
+    assert TOO_FEW not in format_report({OURS: SideResults(lost)})
 
 
 def test_a_run_that_crashed_while_writing_is_reported(tmp_path: Path) -> None:

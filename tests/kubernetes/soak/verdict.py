@@ -15,6 +15,7 @@ MIN_LOAD = 0.9  # of the planned lease renewals and pod replacements
 MIN_PROBES = 0.75  # of the planned writes and samples; a direct write fails while its member is down
 MAX_MISSED_COMPACTIONS = 3  # the API server's first one removes nothing, and a kill can interrupt one
 MAX_MISSED_LEADER_KILLS = 1  # an election can come between the transfer and the kill
+TOO_FEW = ", too few to show it"
 
 
 @dataclass(frozen=True)
@@ -92,9 +93,11 @@ class SideResults:
         read_back = all(reads[name] - writes[name] >= MIN_PROBES * writes[name] > 0 for name in rates)
         watch, hashes = self.last("watch"), self.last("hashes").get("hashes", [])
         watched = f"{watch.get('events', 0):,} events on {watch.get('streams', 0)} streams"
+        written = f"{sum(writes.values()):,} writes{'' if enough else TOO_FEW}"
+        read = f"{sum(reads.values()):,} reads{'' if read_back else TOO_FEW}"
         return [
-            self._check("No acknowledged write is lost", enough, f"{sum(writes.values()):,} writes", "lost write"),
-            self._check("No read is stale", read_back, f"{sum(reads.values()):,} reads", "stale read"),
+            self._check("No acknowledged write is lost", enough, written, "lost write"),
+            self._check("No read is stale", read_back, read, "stale read"),
             self._check("The watch skips and repeats nothing", watch.get("events"), watched, "watch"),
             self._check("HashKV is equal on all members", len(set(hashes)) == 1, f"{len(hashes)} members", "hash"),
         ]
