@@ -14,7 +14,6 @@ import asyncio
 import itertools
 import random
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -28,6 +27,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than
+from tests.simulation.checkpoints import run_seeds
 from tests.simulation.consensus import require
 
 KEPT = ("kept-a", "kept-b", "kept-c")  # databases that are never dropped, and slow to copy
@@ -94,7 +94,8 @@ class CatalogChurn:
 
     # --- clients ---------------------------------------------------------------------------------
     def _any_member(self) -> SimReplica:
-        return self._rng.choice([m for m in self._cluster.members if m is not self._away])
+        # A joining member is listed while it starts, before it can be marked as away.
+        return self._rng.choice([m for m in self._cluster.members if m.up and m is not self._away])
 
     async def _repeat(self, action: Callable[[int], Awaitable[None]]) -> None:
         for number in itertools.count():
@@ -230,12 +231,5 @@ def run(seed: int, folder: Path, steps: tuple[str, ...] = STEPS) -> Counter[str]
     return run_virtual(main, limit_s=900.0)
 
 
-def main() -> None:
-    first, seeds = int(sys.argv[1]), int(sys.argv[2])
-    for seed in range(first, first + seeds):
-        with tempfile.TemporaryDirectory() as folder:
-            print(f"seed {seed}: {dict(run(seed, Path(folder)))}", flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    sys.exit(run_seeds(run))

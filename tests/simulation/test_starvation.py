@@ -24,7 +24,7 @@ def test_a_step_finishes_under_catalog_churn(tmp_path: Path, step: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(2, 12))
+@pytest.mark.parametrize("seed", [*range(2, 12), 4401])  # 4401 sends a request while a member joins
 def test_all_steps_finish_under_catalog_churn(tmp_path: Path, seed: int) -> None:
     assert set(STEPS) <= set(run(seed, tmp_path))
 
