@@ -27,7 +27,7 @@ help:
 	@echo "make django         run Django's own database tests on three members (an hour)"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd, then make k3s; KUBERNETES=--short is quicker"
 	@echo "make k3s            set up, upgrade and recover three real k3s servers by the manual (fifteen minutes)"
-	@echo "make soak           run 1,000 Kubernetes nodes for an hour, on this server and on etcd"
+	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
 	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica; part of release-check"
