@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 WARM_UP_WINDOWS = 2
+MIN_COMPARED_WINDOWS = 4  # from a baseline to the last window, including both
 LEASE_RENEWAL_S = 10.0
 REPLICAS = 50  # of each Deployment
 BACKUP_RETENTION = 2
@@ -35,6 +36,10 @@ class Plan:
     replaced_pods_per_s: float = 2.0
     window_s: float = 600.0
     windows: int = 7
+
+    def __post_init__(self) -> None:
+        if self.windows < WARM_UP_WINDOWS + MIN_COMPARED_WINDOWS:
+            raise ValueError(f"{self.windows} windows are too few to measure growth")
 
     @property
     def duration_s(self) -> float:

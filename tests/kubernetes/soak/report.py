@@ -77,15 +77,18 @@ def _summary(sides: Mapping[str, SideResults]) -> list[str]:
     for series in by_side[0]:
         growths = [side.get(series) for side in by_side]
         if series.in_summary or not all(growth.flat for growth in growths if growth):
-            rows.append([series.title, *(cell for growth in growths for cell in _first_and_last(growth))])
+            pairs = [_first_and_last(growth, side.plan) for growth, side in zip(growths, sides.values(), strict=True)]
+            rows.append([series.title, *(cell for pair in pairs for cell in pair)])
     return _table(["Figure", *head], rows)
 
 
-def _first_and_last(growth: Growth | None) -> list[str]:
+def _first_and_last(growth: Growth | None, plan: Plan) -> list[str]:
     if growth is None:
         return ["-", "-"]
-    last = _number(growth.last)
-    return [_number(growth.first), last if growth.flat or growth.last is None else f"**{last}** (grew)"]
+    first, last = _number(growth.first), _number(growth.last)
+    if growth.baseline_window != WARM_UP_WINDOWS:
+        first += f" ({_minutes(plan, growth.baseline_window)})"
+    return [first, last if growth.flat or growth.last is None else f"**{last}** (grew)"]
 
 
 def _windows(side: SideResults) -> list[str]:

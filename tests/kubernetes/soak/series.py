@@ -145,9 +145,7 @@ SERIES = (
     Series("Database, MB", lambda w: w.database_mb("database_bytes"), DATA),
     Series("Database without free pages, MB", lambda w: w.database_mb("database_used_bytes"), in_summary=False),
     # The retained backups are up to one window old, so they reflect the warm-up for one window longer.
-    Series(
-        "Retained backups (baseline one window later), MB", Window.backups_mb, DATA, baseline_window=WARM_UP_WINDOWS + 1
-    ),
+    Series("Retained backups, MB", Window.backups_mb, DATA, baseline_window=WARM_UP_WINDOWS + 1),
     Series("File descriptors", lambda w: w.largest("fds"), DESCRIPTORS),
     Series("Threads", lambda w: w.largest("threads"), THREADS),
     *map(_call_series, ("create", "update", "delete", "get")),

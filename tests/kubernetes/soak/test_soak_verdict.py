@@ -103,6 +103,20 @@ def test_retained_backups_may_grow_only_while_they_date_from_the_warm_up(growing
     assert ("Retained backups" not in failures(records)) == flat
 
 
+def test_a_shorter_run_does_not_shorten_the_comparison_of_backups() -> None:
+    records = good_run()
+    records[0]["plan"] = asdict(PLAN) | {"windows": 6}
+    for record in of_kind(records, "sample"):
+        record["backups_mb"] = 50 + 2.5 * record["t"] / PLAN.window_s
+    assert "Retained backups" in failures(records)
+
+
+@pytest.mark.parametrize("plan", [{"window_s": 60}, asdict(PLAN) | {"windows": 4}])
+def test_samples_with_an_incomplete_or_too_short_plan_are_refused(plan: Record, tmp_path: Path) -> None:
+    Recorder(tmp_path / "samples.jsonl", OURS).add("plan", **HEADER | {"plan": plan})
+    assert report([tmp_path / "samples.jsonl"], write=False) == 2
+
+
 def each(kind: str, change: Callable[[Record], object]) -> Callable[[list[Record]], object]:
     return lambda records: [change(record) for record in of_kind(records, kind)]
 
@@ -159,7 +173,7 @@ def test_the_report_distinguishes_too_few_writes_from_a_lost_write() -> None:
     overloaded = good_run()
     each("sample", lambda r: r["latencies_ms"].pop("sql write"))(overloaded)
     lost = [*good_run(), {"kind": "violation", "t": 1, "check": "lost write", "detail": ""}]
-    assert TOO_FEW in format_report({OURS: SideResults(overloaded)})
+    assert f"{TOO_FEW}sql" in format_report({OURS: SideResults(overloaded)})
     assert TOO_FEW not in format_report({OURS: SideResults(lost)})
 
 

@@ -5,9 +5,9 @@ A check that has no evidence in the records fails.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
-from tests.kubernetes.soak.plan import LEASE_RENEWAL_S, WRITES_PER_S, Plan
+from tests.kubernetes.soak.plan import LEASE_RENEWAL_S, MIN_COMPARED_WINDOWS, WRITES_PER_S, Plan
 from tests.kubernetes.soak.records import OURS, Record, of_kind
 from tests.kubernetes.soak.series import SERIES, Series, Window
 
@@ -15,7 +15,7 @@ MIN_LOAD = 0.9  # of the planned lease renewals and pod replacements
 MIN_PROBES = 0.75  # of the planned writes and samples; a direct write fails while its member is down
 MAX_MISSED_COMPACTIONS = 3  # the API server's first one removes nothing, and a kill can interrupt one
 MAX_MISSED_LEADER_KILLS = 1  # an election can come between the transfer and the kill
-TOO_FEW = ", too few to show it"
+TOO_FEW = "; too few were made by the probe for "
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,7 @@ class Growth:
     """A figure in its baseline window, and in the last window."""
 
     series: Series
+    baseline_window: int
     first: float | None
     last: float | None
 
@@ -46,7 +47,7 @@ class SideResults:
     def __init__(self, records: list[Record]) -> None:
         self.records = records
         self.header = of_kind(records, "plan")[0]
-        self.plan = Plan(**self.header["plan"])
+        self.plan = Plan(**{field.name: self.header["plan"][field.name] for field in fields(Plan)})
         self.has_sql = self.header["side"] == OURS
         self.series = [series for series in SERIES if self.has_sql or not series.needs_sql]
         length_s, count = self.plan.window_s, self.plan.windows
@@ -62,10 +63,11 @@ class SideResults:
         return Window(of_kind(inside, "sample"), of_kind(inside, "scrape"), self.last("ready").get("survivor", ""))
 
     def growth(self) -> list[Growth]:
-        return [
-            Growth(series, series.of(self.windows[series.baseline_window]), series.of(self.windows[-1]))
-            for series in self.series
-        ]
+        return [self._growth(series) for series in self.series]
+
+    def _growth(self, series: Series) -> Growth:
+        baseline = min(series.baseline_window, self.plan.windows - MIN_COMPARED_WINDOWS)
+        return Growth(series, baseline, series.of(self.windows[baseline]), series.of(self.windows[-1]))
 
     def checks(self) -> list[Check]:
         """Return all checks except those of growth."""
@@ -87,17 +89,17 @@ class SideResults:
     def _consistency(self) -> list[Check]:
         rates = {name: rate for name, rate in WRITES_PER_S.items() if self.has_sql or name != "sql"}
         writes = {name: len(self._whole.latencies_ms(f"{name} write")) for name in rates}
-        enough = all(writes[name] >= MIN_PROBES * rate * self.plan.duration_s for name, rate in rates.items())
+        few_writes = [name for name, rate in rates.items() if writes[name] < MIN_PROBES * rate * self.plan.duration_s]
         reads = {name: len(self._whole.latencies_ms(f"{name} read")) for name in rates}
         # One read precedes each write. Only the further reads follow a write at once, and can find it stale.
-        read_back = all(reads[name] - writes[name] >= MIN_PROBES * writes[name] > 0 for name in rates)
+        few_reads = [name for name in rates if not reads[name] - writes[name] >= MIN_PROBES * writes[name] > 0]
         watch, hashes = self.last("watch"), self.last("hashes").get("hashes", [])
         watched = f"{watch.get('events', 0):,} events on {watch.get('streams', 0)} streams"
-        written = f"{sum(writes.values()):,} writes{'' if enough else TOO_FEW}"
-        read = f"{sum(reads.values()):,} reads{'' if read_back else TOO_FEW}"
+        written = f"{sum(writes.values()):,} writes" + "".join(TOO_FEW + name for name in few_writes)
+        read = f"{sum(reads.values()):,} reads" + "".join(TOO_FEW + name for name in few_reads)
         return [
-            self._check("No acknowledged write is lost", enough, written, "lost write"),
-            self._check("No read is stale", read_back, read, "stale read"),
+            self._check("No acknowledged write is lost", not few_writes, written, "lost write"),
+            self._check("No read is stale", not few_reads, read, "stale read"),
             self._check("The watch skips and repeats nothing", watch.get("events"), watched, "watch"),
             self._check("HashKV is equal on all members", len(set(hashes)) == 1, f"{len(hashes)} members", "hash"),
         ]
