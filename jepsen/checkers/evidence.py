@@ -6,12 +6,15 @@ and watch events therefore reveal what happened at revisions whose writers never
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 from jepsen.history import Operation
-from jepsen.model.store import Change, KeyValue, in_range, txn_of
+from jepsen.model.store import Change, KeyValue, StoreModel, in_range, txn_of
+
+_mod_revision_of = attrgetter("mod_revision")
 
 
 class WatchObservation:
@@ -48,6 +51,7 @@ class Evidence:
         self.puts: dict[int, dict[str, KeyValue]] = {}
         self.deletes: dict[int, set[str]] = {}
         self._unchanged_spans: dict[str, list[tuple[int, int]]] = {}
+        self._pairs_by_key: dict[str, list[KeyValue]] = {}
         self._sorted = True
 
     def record_pair(self, fields: Mapping[str, Any], at: int, *, with_value: bool = True) -> None:
@@ -55,6 +59,7 @@ class Evidence:
         if with_value:
             pair = KeyValue.from_json(fields)
             self.puts.setdefault(pair.mod_revision, {})[pair.key] = pair
+            self._pairs_by_key.setdefault(pair.key, []).append(pair)
         self._unchanged_spans.setdefault(fields["key"], []).append((at, fields["mod_revision"]))
         self._sorted = False
 
@@ -72,11 +77,35 @@ class Evidence:
             watch.allows(revision, changes) for watch in self.watches
         )
 
-    def _allows_write(self, key: str, revision: int) -> bool:
+    def can_follow(self, store: StoreModel) -> bool:
+        """Return whether the next observed version of each key can still result from this store.
+
+        A pair's creation revision and version expose a wrong guess long before the replay reaches
+        that pair, which keeps the search through consecutive writes of unknown outcome short.
+        """
+        self._sort()
+        revision = store.revision
+        for key, pairs in self._pairs_by_key.items():
+            place = bisect_right(pairs, revision, key=_mod_revision_of)
+            if place == len(pairs) or (later := pairs[place]).create_revision > revision:
+                continue
+            now = store.get(key)
+            if now is None or now.create_revision != later.create_revision:
+                return False
+            if not 0 < later.version - now.version <= later.mod_revision - revision:
+                return False
+        return True
+
+    def _sort(self) -> None:
         if not self._sorted:
             for spans in self._unchanged_spans.values():
                 spans.sort()
+            for pairs in self._pairs_by_key.values():
+                pairs.sort(key=_mod_revision_of)
             self._sorted = True
+
+    def _allows_write(self, key: str, revision: int) -> bool:
+        self._sort()
         spans = self._unchanged_spans.get(key, [])
         place = bisect_left(spans, (revision, 0))
         return place == len(spans) or spans[place][1] >= revision

@@ -7,7 +7,8 @@ order against real time.
 
 A revision that no response accounts for was written by a request of unknown outcome. The replay
 searches for that request among those that were sent early enough and agree with every observed pair
-(see evidence.py).
+(see evidence.py). A narrow first pass tries only the likely requests. It can show that a history is
+valid, but only the exhaustive second pass reports violations.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from jepsen.model.store import FIRST_REVISION, StoreModel, Txn, same_response, t
 
 KV_FUNCTIONS = frozenset({"txn", "put", "range", "delete", "compact"})
 MAX_STEPS = 2_000_000
+MAX_NARROW_STEPS = 100_000
+MAX_NARROW_DELAY_REVISIONS = 50  # between the invocation of a write and its own revision
 
 
 @dataclass(slots=True)
@@ -67,6 +70,7 @@ class StoreReplay:
         self.complete = False
         self._deadline = Deadline(time_limit_s)
         self._steps = 0
+        self._narrow = True
         self._failure: ReplayFailure | None = None
         self._writes: dict[int, TxnOperation] = {}
         self._reads: dict[int, list[TxnOperation]] = {}
@@ -82,6 +86,9 @@ class StoreReplay:
     def run(self) -> Result:
         """Replay everything and return the verdict."""
         self._replay()
+        if not self.complete:
+            self._widen_search()
+            self._replay()
         result = self.result
         result.stats.update(
             revisions=self.store.revision,
@@ -149,6 +156,14 @@ class StoreReplay:
             if operation.f in KV_FUNCTIONS and operation.type == "fail"
         ]
 
+    def _widen_search(self) -> None:
+        """Discard everything that the narrow pass has guessed or concluded."""
+        self._narrow = False
+        self.store.rollback(FIRST_REVISION)
+        self.writers.clear()
+        self._used.clear()
+        self._failure = self.result.undecided = None
+
     def _replay(self) -> None:
         if not self._reads_agree(FIRST_REVISION):
             return
@@ -198,13 +213,15 @@ class StoreReplay:
             shown = self._first_reported[revision]
             if shown is not None and start > shown.end:
                 continue
-            if self._floor.before(start)[0] >= 2 * revision:
+            floor = self._floor.before(start)[0]
+            if floor >= 2 * revision or (self._narrow and floor < 2 * (revision - MAX_NARROW_DELAY_REVISIONS)):
                 continue
             _, _, changes = self.store.apply(request.txn, revision)
+            promising = bool(changes) and (not self._narrow or self._evidence.can_follow(self.store))
             self.store.undo(revision)
             effect = tuple((change.key, None if change.after is None else change.after.value) for change in changes)
             # Unknown writes that have the same effect here are interchangeable later.
-            if changes and effect not in tried:
+            if promising and effect not in tried:
                 tried.add(effect)
                 yield request
 
@@ -229,7 +246,8 @@ class StoreReplay:
         if self.result.undecided is not None:
             return False
         self._steps += 1
-        if self._steps > MAX_STEPS or (self._steps % 64 == 0 and self._deadline.has_passed()):
+        max_steps = MAX_NARROW_STEPS if self._narrow else MAX_STEPS
+        if self._steps > max_steps or (self._steps % 64 == 0 and self._deadline.has_passed()):
             self.result.undecided = f"{self._steps} steps did not decide who wrote what"
             return False
         operation = request.operation

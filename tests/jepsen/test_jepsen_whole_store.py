@@ -1,15 +1,17 @@
 from __future__ import annotations
 
+import gzip
 import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from jepsen.checkers.whole_store import check_store
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
+from jepsen.checkers.whole_store import MAX_NARROW_DELAY_REVISIONS, check_store
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events, parse_history
 from tests.kit.jepsen_world import FaultRates, renumber, simulate, whole_store
 
 
@@ -228,3 +230,21 @@ def test_five_thousand_operations_take_seconds() -> None:
     began_s = time.process_time()
     assert check_store(pair_events(world(3, 5_000, unknown=0.02))).valid is True
     assert time.process_time() - began_s < 15
+
+
+def test_many_consecutive_writes_of_unknown_outcome_are_explained_in_few_steps() -> None:
+    """In this recorded run, all of the revisions 1083 to 1093 were written without a response."""
+    with gzip.open(Path(__file__).parent / "data/kv-unknown-writes.jsonl.gz", "rt") as lines:
+        result = check_store(pair_events(parse_history(lines)))
+    assert (result.undecided, result.kinds()) == (None, set())
+    assert result.stats["steps"] < 2 * result.stats["revisions"]
+
+
+def test_a_write_of_unknown_outcome_may_take_effect_much_later() -> None:
+    log = Log()
+    log.put(0, "k", "late", 0, INFO)
+    late = 2 * MAX_NARROW_DELAY_REVISIONS
+    for revision in range(2, late):
+        log.put(1, "other", f"v{revision}", revision)
+    log.put(1, "other", "last", late + 1)
+    assert log.kinds() == set()
