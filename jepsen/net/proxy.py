@@ -11,7 +11,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -31,14 +31,14 @@ def owner_of_port(local_port: int, pids: dict[str, int]) -> str | None:
             break
     if inode is None:
         return None
-    for name, pid in pids.items():
-        try:
-            links = [entry.readlink().name for entry in Path(f"/proc/{pid}/fd").iterdir()]
-        except OSError:
-            continue  # the process exited or closed a descriptor during the scan
-        if f"socket:[{inode}]" in links:
-            return name
-    return None
+    return next((name for name, pid in pids.items() if f"socket:[{inode}]" in _open_files(pid)), None)
+
+
+def _open_files(pid: int) -> Iterator[str]:
+    with suppress(OSError):  # the process has exited
+        for entry in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # this descriptor was closed during the scan
+                yield entry.readlink().name
 
 
 @dataclass
@@ -51,6 +51,16 @@ class Link:
     writers: set[asyncio.StreamWriter] = field(default_factory=set)
     bytes_forward: int = 0
     bytes_back: int = 0
+
+    @contextmanager
+    def holding(self, writer: asyncio.StreamWriter) -> Iterator[None]:
+        """Make a connection part of this link during the block, and reset it at the end."""
+        self.writers.add(writer)
+        try:
+            yield
+        finally:
+            self.writers.discard(writer)
+            writer.transport.abort()
 
     def abort(self) -> None:
         """Reset every connection of this link."""
@@ -119,26 +129,22 @@ class PeerProxy:
                 self.add(*route)
 
     async def _serve(self, connection: socket.socket, source_port: int, target: str, real_port: int) -> None:
-        reader, writer = await asyncio.open_connection(sock=connection)
         source = owner_of_port(source_port, self._pids())
         link = self._link(source or "unknown", target)
-        if link.cut or source is None:
-            writer.transport.abort()
-            return
-        try:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", real_port)
-        except OSError:
-            writer.transport.abort()
-            return
-        link.writers |= {writer, far_writer}
-        try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(self._pump(link, reader, far_writer, forward=True))
-                group.create_task(self._pump(link, far_reader, writer, forward=False))
-        finally:
-            link.writers -= {writer, far_writer}
-            writer.transport.abort()
-            far_writer.transport.abort()
+        reader, writer = await asyncio.open_connection(sock=connection)
+        with link.holding(writer):
+            if link.cut or source is None:
+                return
+            try:
+                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", real_port)
+            except OSError:
+                return
+            with link.holding(far_writer):
+                if writer.is_closing():
+                    return  # the link was cut meanwhile
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._pump(link, reader, far_writer, forward=True))
+                    group.create_task(self._pump(link, far_reader, writer, forward=False))
 
     async def _pump(
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, forward: bool
