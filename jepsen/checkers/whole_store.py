@@ -213,7 +213,7 @@ class StoreReplay:
             shown = self._first_reported[revision]
             if shown is not None and start > shown.end:
                 continue
-            floor = self._floor.before(start)[0]
+            floor = self._floor.before(start)[0]  # a position in the order, with two per revision
             if floor >= 2 * revision or (self._narrow and floor < 2 * (revision - MAX_NARROW_DELAY_REVISIONS)):
                 continue
             _, _, changes = self.store.apply(request.txn, revision)

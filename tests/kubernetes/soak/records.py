@@ -62,12 +62,12 @@ def read_records(*paths: Path) -> dict[str, list[Record]]:
         record = json.loads(line)
         sides[record["side"]].append(record)
     plans = [of_kind(records, "plan") for records in sides.values()]
-    if not plans or any(len(runs) != 1 or _load(runs[0]) != _load(plans[0][0]) for runs in plans):
+    if not plans or any(len(runs) != 1 or _workload(runs[0]) != _workload(plans[0][0]) for runs in plans):
         raise ValueError("the samples must contain one run per datastore, with the same size and intervals")
     return {side: sides[side] for side in SIDES if side in sides}
 
 
-def _load(header: Record) -> Record:
+def _workload(header: Record) -> Record:
     """Return the settings that must be equal for the windows of two runs to be comparable."""
     return {name: value for name, value in header["plan"].items() if name != "windows"}
 

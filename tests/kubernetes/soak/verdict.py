@@ -47,6 +47,7 @@ class SideResults:
     def __init__(self, records: list[Record]) -> None:
         self.records = records
         self.header = of_kind(records, "plan")[0]
+        # A setting that the samples lack must be an error, and must not get its current default.
         self.plan = Plan(**{field.name: self.header["plan"][field.name] for field in fields(Plan)})
         self.has_sql = self.header["side"] == OURS
         self.series = [series for series in SERIES if self.has_sql or not series.needs_sql]
