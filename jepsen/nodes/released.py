@@ -18,7 +18,8 @@ from pathlib import Path
 
 FIRST = "26bb559"  # data format 1
 SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
-COMMITS = (FIRST, SECOND)
+THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
+COMMITS = (FIRST, SECOND)  # the releases whose missing features the upgrade tests expect
 REPOSITORY = Path(__file__).resolve().parents[2]
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
