@@ -39,6 +39,10 @@ class SnapshotOrigin:
     parent_cluster_id: int = 0  # the cluster that this timeline branched from; 0 if there is none
     branch_index: int = 0  # the last entry that this timeline took from its parent
     has_reliable_time: bool = True  # false if no clock majority agreed on ``unix_time_s``
+    stopped_member: str = ""  # the member whose data directory was read; "" if a server was running
+    # The number of entries, ending at ``index``, that the stopped member did not know to be
+    # committed. A leader of a later term may have replaced them.
+    unconfirmed_entries: int = 0
 
     @property
     def first_replay_index(self) -> int:
@@ -167,6 +171,8 @@ def _origin_to_fields(origin: SnapshotOrigin) -> dict[str, Any]:
         "parent_id": f"{origin.parent_cluster_id:x}",
         "branch_index": origin.branch_index,
         "reliable_time": origin.has_reliable_time,
+        "stopped_member": origin.stopped_member,
+        "unconfirmed_entries": origin.unconfirmed_entries,
     }
 
 
@@ -183,6 +189,8 @@ def _origin_from_fields(fields: Mapping[str, Any]) -> SnapshotOrigin:
         int(fields.get("parent_id", "0"), 16),
         int(fields.get("branch_index", 0)),
         bool(fields.get("reliable_time", True)),
+        str(fields.get("stopped_member", "")),
+        int(fields.get("unconfirmed_entries", 0)),
     )
     datetime.fromtimestamp(origin.unix_time_s, UTC)  # raises for a time that cannot be displayed
     return origin
