@@ -364,6 +364,10 @@ class GrpcCall(ABC):
         if self.ended:
             raise asyncio.CancelledError
         service, stream, connection = self._service, self._stream, self._host.connection
+        if type(message) is LazilyEncodedMessage:
+            await self._send_lazy_message(message)
+            service.observer.messages_sent[self._method.path] += 1
+            return
         gzip = self._head.gzip
         if not self._headers_sent:
             self._start_headers()
@@ -381,6 +385,30 @@ class GrpcCall(ABC):
         self._host.schedule_flush()
         service.observer.messages_sent[self._method.path] += count
         await self._wait_until_drained()
+
+    async def _send_lazy_message(self, message: LazilyEncodedMessage) -> None:
+        """Send a large gRPC response, generating each part only when it is needed.
+
+        The next part is generated once the client has received most of the earlier ones. The
+        response is never compressed, because gRPC sends a message's length first, and the
+        compressed length is not known in advance.
+        """
+        left_bytes = message.size_bytes
+        async with aclosing(message.parts) as parts:
+            prefix = _prefix(left_bytes)
+            if not self.ended:
+                if not self._headers_sent:
+                    self._start_headers()
+                self._host.connection.send_data(self._stream, prefix, end=False)
+            async for part in parts:
+                if self.ended:  # the paced cancellation of this task is still pending
+                    raise asyncio.CancelledError
+                left_bytes -= sum(map(len, part))
+                self._host.connection.send_large_response_part(self._stream, part)
+                self._host.schedule_flush()
+                await self._wait_until_drained()
+        if left_bytes:
+            raise GrpcError(Code.INTERNAL, f"grpc: the response is {left_bytes} bytes shorter than announced")
 
     async def _wait_until_drained(self) -> None:
         """Wait until the client has received most of the queued responses."""
@@ -594,32 +622,9 @@ class UnaryCall(SingleRequestCall):
         response = await request
         if type(response) is LazilyEncodedMessage:
             await self._send_lazy_message(response)
+            self._send_status(Code.OK, "")
         else:
             self._send_response(response)
-
-    async def _send_lazy_message(self, message: LazilyEncodedMessage) -> None:
-        """Send a large unary gRPC response, generating each part only when it is needed.
-
-        The next part is generated once the client has received most of the earlier ones. The
-        response is never compressed, because gRPC sends a message's length first, and the
-        compressed length is not known in advance.
-        """
-        left_bytes = message.size_bytes
-        async with aclosing(message.parts) as parts:
-            prefix = _prefix(left_bytes)
-            if not self.ended:
-                self._start_headers()
-                self._host.connection.send_data(self._stream, prefix, end=False)
-            async for part in parts:
-                if self.ended:  # the paced cancellation of this task is still pending
-                    raise asyncio.CancelledError
-                left_bytes -= sum(map(len, part))
-                self._host.connection.send_large_response_part(self._stream, part)
-                self._host.schedule_flush()
-                await self._wait_until_drained()
-        if left_bytes:
-            raise GrpcError(Code.INTERNAL, f"grpc: the response is {left_bytes} bytes shorter than announced")
-        self._send_status(Code.OK, "")
 
 
 class BidiCall(GrpcCall):

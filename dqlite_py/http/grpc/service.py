@@ -68,7 +68,7 @@ class CallContext:
     certificate_name: str | None = None  # the common name in the client's verified certificate
     client_address: str = ""
     caller: Any = None  # the identity that the application has authenticated
-    accepts_lazy_message: bool = False  # a unary handler may return a ``LazilyEncodedMessage``
+    accepts_lazy_message: bool = False  # a handler may return or send a ``LazilyEncodedMessage``
     is_restricted: bool = False  # the authenticated caller is not an administrator
 
 
