@@ -29,6 +29,8 @@ class DestinationHealth:
     archive_error: str = ""  # why the last attempt failed; empty after a success
     retention_failures: int = 0
     retention_error: str = ""  # why old backups could not be deleted; empty after a success
+    # Which backups this process recently deleted before they expired, for lack of space; or empty.
+    given_up: str = ""
 
 
 @dataclass(slots=True)
