@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from dqlite_py.config import SnapshotConfig
+
 
 @dataclass(slots=True)
 class DestinationHealth:
@@ -44,3 +46,6 @@ class BackupHealth:
     # Why changes get no reliable commit time at present, for example because the members' clocks
     # disagree; empty if they do. A rewind to a time is refused for such periods.
     clock_error: str = ""
+    settings: SnapshotConfig = field(default_factory=SnapshotConfig)
+    recipients: tuple[str, ...] = ()  # the public keys to which new backups are encrypted
+    recipients_inherited_from: list[str] = field(default_factory=list)  # names of members

@@ -10,6 +10,7 @@ from dqlite_py.backup.archiver import LogArchiver
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.schedule import SnapshotScheduler
@@ -48,22 +49,28 @@ class BackupService:
         self._places = [config.directory or member.data_dir + DEFAULT_DIRECTORY_SUFFIX]
         self._places += [config.mirror] if config.mirror else []
         recipients = parse_recipients(config.recipients)
+        destinations: list[BackupDestination] = []
         for location in self._places:
             record = DestinationHealth(location, archive_interval_s=config.archive_interval_s)
             health.destinations.append(record)
             destination = BackupDestination(location, member.name, recipients, record)
+            destinations.append(destination)
             self._schedulers.append(SnapshotScheduler(destination, replica, saver, config, clock))
             if config.archive_interval_s:
                 record.archived_unix_s = clock.wall_s()
                 archiver = LogArchiver(destination, replica, self._sampler, clock, self._retain_log)
                 self._archivers.append(archiver)
+        health.settings = config
+        self._recipients = ClusterRecipients(replica, recipients, member.data_dir, destinations, health)
         if self._archivers:
             self._retain_log()
 
     async def run(self) -> None:
         """Run until cancelled. Raises only errors that must end the server."""
         await self._replica.wait_ready()
+        await self._recipients.start()
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._recipients.run())
             for scheduler in self._schedulers:
                 tasks.create_task(scheduler.run())
             for archiver, location in zip(self._archivers, self._places, strict=False):

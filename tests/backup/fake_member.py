@@ -36,6 +36,7 @@ class FakeBackupMember:
     """The replica, the saver and the clock of member n1, which has applied ten empty entries."""
 
     cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)
+    leader_id = member_id
 
     def __init__(self, *failures: Exception) -> None:
         """The first attempts to save a snapshot raise ``failures``."""
@@ -60,7 +61,10 @@ class FakeBackupMember:
         return True
 
     def members(self) -> list[Any]:
-        return [SimpleNamespace(name="n1")]
+        return [SimpleNamespace(name="n1", id=self.member_id)]
+
+    def register_call(self, _method: str, _handler: object) -> None:
+        """No other member calls this one."""
 
     def retain_log_after(self, _index: int) -> None:
         """The log is never trimmed."""

@@ -1,0 +1,144 @@
+"""The public keys to which a member encrypts its backups: its own, or else the other members'.
+
+A member that has no ``--snapshot-recipients`` inherits those of the other members, so that one
+overlooked server does not expose the cluster's data. Members pass on only their own setting, never
+inherited keys. Encryption therefore begins when the first member has recipients, and ends when the
+last one has none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+from collections.abc import Sequence
+from typing import Final
+
+from dqlite_py.backup import storage
+from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.health import BackupHealth
+from dqlite_py.backup.storage import FileMissing, SnapshotRefused
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.errors import OutcomeUnknown, PeerFailed, RequestRefused
+from dqlite_py.replica.replica import Replica
+from dqlite_py.seams import delay_to_next_multiple
+
+RECIPIENTS_PEER_CALL: Final = "backup.recipients"
+# In the data directory, so that a member that starts before the others does not write plaintext.
+# The file exists only while the member inherits recipients.
+INHERITED_RECIPIENTS_FILE: Final = "inherited-recipients.json"
+POLL_INTERVAL_S: Final = 1.0
+CALL_TIMEOUT_S: Final = 5.0
+
+log = logging.getLogger(__name__)
+
+
+class ClusterRecipients:
+    """Serves this member's recipients to the other members, or inherits theirs if it has none.
+
+    Use only on the event loop.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        own: AgeRecipients,
+        data_dir: str,
+        destinations: Sequence[BackupDestination],
+        health: BackupHealth,
+    ) -> None:
+        """Register the peer call. Inherited recipients are written to ``destinations`` and ``health``."""
+        self._replica = replica
+        self._own = health.recipients = own
+        self._path = os.path.join(data_dir, INHERITED_RECIPIENTS_FILE)
+        self._destinations = destinations
+        self._health = health
+        self._keys_by_member: dict[int, list[str]] = {}  # as last reported, by the members that have any
+        self._stored: dict[int, list[str]] = {}
+        self._store_error = ""
+        replica.register_call(RECIPIENTS_PEER_CALL, self._serve)
+
+    async def start(self) -> None:
+        """Determine the recipients. No backup may be written before this returns."""
+        self._stored = _read_inherited(self._path)
+        if not self._own:
+            self._keys_by_member = dict(self._stored)
+            await self._refresh()
+        elif self._stored:
+            await self._store({})
+
+    async def run(self) -> None:
+        """Follow the other members' settings until cancelled, unless this member has its own."""
+        now_s = asyncio.get_running_loop().time
+        while not self._own:
+            await asyncio.sleep(delay_to_next_multiple(now_s(), POLL_INTERVAL_S))
+            await self._refresh()
+
+    async def _serve(self, _payload: bytes) -> bytes:
+        return json.dumps(self._own).encode()
+
+    async def _refresh(self) -> None:
+        replica = self._replica
+        others = {one.id for one in replica.members() if one.id != replica.member_id and not one.is_witness}
+        if replica.leader_id:  # until then, the member list may be outdated
+            self._keys_by_member = {one: keys for one, keys in self._keys_by_member.items() if one in others}
+        await asyncio.gather(*map(self._query, others))
+        self._apply()
+        if self._keys_by_member != self._stored:
+            await self._store(dict(self._keys_by_member))
+
+    async def _query(self, member_id: int) -> None:
+        """Record a member's recipients. Those of a member that does not respond stay in use."""
+        try:
+            keys = json.loads(await self._replica.call_member(member_id, RECIPIENTS_PEER_CALL, b"", CALL_TIMEOUT_S))
+        except (OutcomeUnknown, RequestRefused) as error:
+            if not (isinstance(error, PeerFailed) and error.detail.startswith("unknown call ")):
+                return
+            keys = []  # the member makes no backups, or runs a release before 0.4.0
+        if keys:
+            self._keys_by_member[member_id] = keys
+            self._apply()  # without waiting for a member that is slow to respond
+        else:
+            self._keys_by_member.pop(member_id, None)
+
+    def _apply(self) -> None:
+        recipients = AgeRecipients(sorted({key for keys in self._keys_by_member.values() for key in keys}))
+        names = {member.id: member.name for member in self._replica.members()}
+        self._health.recipients_inherited_from = sorted(names.get(one) or f"{one:x}" for one in self._keys_by_member)
+        if recipients == self._health.recipients:
+            return
+        self._health.recipients = recipients
+        for destination in self._destinations:
+            destination.recipients = recipients
+        if recipients:
+            fields = {"members": ", ".join(self._health.recipients_inherited_from)}
+            log.warning("--snapshot-recipients is not set; encrypting backups to other members' keys", extra=fields)
+        else:
+            log.warning("backups are no longer encrypted, because no member reports --snapshot-recipients")
+
+    async def _store(self, keys_by_member: dict[int, list[str]]) -> None:
+        """Write the inherited recipients to the data directory. The next refresh retries a failure."""
+        content = json.dumps({f"{one:x}": keys for one, keys in keys_by_member.items()}).encode()
+        try:
+            await run_in_backup_thread(
+                lambda _: storage.store_bytes(self._path, [content]) if keys_by_member else storage.unlink(self._path)
+            )
+        except SnapshotRefused as error:
+            if error.reason != self._store_error:
+                log.error("cannot record the inherited backup recipients", extra={"reason": error.reason})
+            self._store_error = error.reason
+        else:
+            self._stored, self._store_error = keys_by_member, ""
+
+
+def _read_inherited(path: str) -> dict[int, list[str]]:
+    """Return the recipients that an earlier process inherited, by member id."""
+    try:
+        return {int(one, 16): list(keys) for one, keys in json.loads(storage.read_bytes(path)).items()}
+    except FileMissing:
+        return {}
+    except (SnapshotRefused, ValueError, TypeError, AttributeError) as error:
+        log.error("cannot read the inherited backup recipients", extra={"path": path, "reason": str(error)})
+        return {}
