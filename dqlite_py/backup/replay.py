@@ -72,7 +72,9 @@ class LogReplayer:
         ):
             return self.revision
         content = entries.decode(change.data or b"")
-        assert isinstance(content, entries.FramesEntry), "etcd's transactions are never in parts"
+        if isinstance(content, entries.TransactionPartEntry):
+            content = content.content  # only the last part has metadata
+        assert isinstance(content, entries.FramesEntry)
         return decode_kv_metadata(content.metadata).revision if content.metadata else self.revision
 
     def apply(self, change: ArchivedEntry) -> None:
