@@ -49,6 +49,22 @@ class SnapshotOrigin:
         """The index of the first log entry that is needed to replay changes on this snapshot."""
         return self.open_transaction_index or self.index + 1
 
+    def describe_stopped_member(self) -> str:
+        """Return which writes a snapshot of a stopped member is known to contain, as text for the operator."""
+        name, written = self.stopped_member, time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_time_s))
+        text = (
+            f"The snapshot contains every write in the log of {name}, which ends at index {self.index} in term "
+            f"{self.term} and was last written at {written}."
+        )
+        if self.unconfirmed_entries:
+            text += (
+                f" The entries from index {self.index - self.unconfirmed_entries + 1} on were not recorded as "
+                "committed, so they may include writes whose clients got no response."
+            )
+        if self.stale:
+            return f"{text} If the other members committed writes that never reached {name}, only they have those."
+        return f"{text} No write could be committed without {name}, so no acknowledged write is missing."
+
 
 @dataclass(frozen=True, slots=True)
 class ManifestDatabaseEntry:

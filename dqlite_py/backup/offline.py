@@ -2,12 +2,16 @@
 
 The log and the databases are copied. A replica without a network then recovers the copy exactly as
 a starting server would, so every format that a server can open works here.
+
+The whole log is replayed, as in a cluster reset. The stored commit index is only a lower bound, so
+the entries after it may be writes that the member has applied and acknowledged.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
+import logging
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -34,11 +38,11 @@ from dqlite_py.journal.datadir import (
     ROLLBACK_FILE,
     DataDir,
 )
-from dqlite_py.journal.log_writer import AppendBatch, LogStorageLimits
+from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.raft import HardState
+from dqlite_py.raft import EntryKind
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core import catalog as catalogs
@@ -48,6 +52,8 @@ from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.threads import ThreadWorkerFactory
+
+log = logging.getLogger(__name__)
 
 _COPIED: Final = (
     IDENTITY_FILE,
@@ -62,18 +68,25 @@ _FAILURES: Final = {
     CopyRefused: "the disk has too little free space for temporary files",
     TimeoutError: "its etcd database is damaged or missing",
 }
+_MAX_VOTERS_WITHOUT_SPARE: Final = 2  # up to this size, a majority consists of all voters
 _THREAD_JOIN_S: Final = 5.0
 _OPEN_TIMEOUT_S: Final = 60.0  # a damaged keyspace would wait forever for another member's copy
 
 
 def save_offline_snapshot(
-    data_dir: str, path: str, recipients: AgeRecipients = NO_RECIPIENTS, *, product: str = ""
+    data_dir: str,
+    path: str,
+    recipients: AgeRecipients = NO_RECIPIENTS,
+    *,
+    product: str = "",
+    warn: Callable[[str], None] = log.warning,
 ) -> SnapshotManifest:
-    """Write a snapshot of everything that the stopped member knew to be committed. Blocks.
+    """Write a snapshot with every write in the stopped member's log. Blocks.
 
-    The snapshot is marked stale unless the member is the only voter. Temporary files of about
-    twice the data's size go beside ``path``, or into the system's directory for a bucket.
-    ``product`` is the version of this program. Raises DataDirInUse, SnapshotRefused, CorruptFile.
+    The snapshot is marked stale if the other voters form a quorum without this member. Temporary files
+    of about twice the data's size go beside ``path``, or into the system's directory for a bucket.
+    ``product`` is the version of this program. ``warn`` is called if the cluster is known to have
+    continued without the member. Raises DataDirInUse, SnapshotRefused, CorruptFile.
     """
     if not DataDir.has_identity(OsDisk(), data_dir):
         raise SnapshotRefused(reason=f"{data_dir} is not the data directory of a member: check --data-dir")
@@ -83,7 +96,7 @@ def save_offline_snapshot(
             written_s = _copy(data_dir, copy)
             try:
                 with closing(DataDir.open(OsDisk(), copy)) as datadir:
-                    origin = _prepare(datadir, data_dir, product, written_s)
+                    origin = _prepare(datadir, data_dir, product, written_s, warn)
                     return asyncio.run(_export(datadir, origin, path, recipients))
             except CorruptFile as error:
                 original = error.path.replace(copy, data_dir, 1)
@@ -137,14 +150,16 @@ def _locked(data_dir: str) -> Iterator[None]:
         yield
 
 
-def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> SnapshotOrigin:
+def _prepare(
+    datadir: DataDir, original: str, product: str, written_s: float, warn: Callable[[str], None]
+) -> SnapshotOrigin:
     """Prepare a copy of a data directory for taking an offline snapshot.
 
     A replica will run on the copy, and must not append to the log. The copy therefore gets a member
     id that is not in the cluster, so it never starts an election.
 
     Returns the cluster id, log position and time to record in the snapshot. The result's ``index``
-    is the commit index, up to which the replica must apply the log.
+    is the end of the log, up to which the replica must apply it.
     """
     disk, record = OsDisk(), rollback.load_restore_record(datadir)
     if record is not None and not record.is_done:
@@ -159,19 +174,31 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
         raise SnapshotRefused(
             reason=f"{original} belongs to a witness, which stores no databases: use the data directory of a server"
         )
-    is_alone = [one.id for one in members if not one.is_learner] == [identity.member_id]
+    voters = {one.id for one in members if not one.is_learner}
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
-        state = storage.initial_state()[0]
-        # The stored commit index lags, but the only voter has committed all that is in its log.
-        commit = storage.last_index() if is_alone else state.commit
-        storage.write((AppendBatch([], HardState(state.term, state.vote, commit)),))
-    if commit <= 1 and not catalog.databases:
+        commit, last = storage.initial_state()[0].commit, storage.last_index()
+        # Each membership change in the tail may have added a voter, or removed this one.
+        max_voters = len(voters) + sum(entry.kind is not EntryKind.NORMAL for entry in storage.entries_from(commit + 1))
+        storage.store_commit_index(last)
+    if last <= 1 and not catalog.databases:
         raise SnapshotRefused(reason=f"{original} never received any data: use the data directory of another server")
+    if all(one.id != identity.member_id for one in members):
+        warn(f"{identity.name} was removed from its cluster, so the snapshot lacks all writes since the removal")
     # Under an id that is not a member's, the replica never campaigns and so appends nothing.
     observer = ids.derive_added_member_id((), 0, (*catalog.removed_member_ids, *(one.id for one in members)))
     datadir.identity = replace(identity, member_id=observer)
-    origin = SnapshotOrigin(product, identity.cluster_id, commit, 0, written_s, stale=not is_alone)
-    return replace(origin, parent_cluster_id=catalog.parent_cluster_id, branch_index=catalog.branch_index)
+    is_in_every_quorum = identity.member_id in voters and max_voters <= _MAX_VOTERS_WITHOUT_SPARE
+    is_alone = is_in_every_quorum and max_voters == 1  # then everything in its log is committed
+    return replace(
+        SnapshotOrigin(product, identity.cluster_id, last, 0, written_s),
+        stale=not is_in_every_quorum,
+        # The time of a snapshot that is not stale counts as a recovery point, but one of two clocks is no majority.
+        has_reliable_time=is_alone or not is_in_every_quorum,
+        parent_cluster_id=catalog.parent_cluster_id,
+        branch_index=catalog.branch_index,
+        stopped_member=identity.name or f"{identity.member_id:x}",
+        unconfirmed_entries=0 if is_alone else last - commit,
+    )
 
 
 class _NoNetwork:

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -139,7 +140,7 @@ def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> Snapsh
     for option in ("endpoints", "user", "cacert", "cert", "key"):
         if source(option) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--{option} cannot be used with --data-dir, which needs no server")
-    return offline.save_offline_snapshot(data_dir, path, recipients, product=PRODUCT_VERSION)
+    return offline.save_offline_snapshot(data_dir, path, recipients, product=PRODUCT_VERSION, warn=warn)
 
 
 def _save_from(
@@ -231,10 +232,12 @@ def _row(path: str, size_bytes: int, summary: SnapshotSummary, problem: str = ""
 def _print_written(path: str, manifest: SnapshotManifest, recipients: AgeRecipients, output: str) -> None:
     summary = SnapshotSummary.from_manifest(manifest, is_encrypted=bool(recipients))
     _print([_row(path, storage.file_size(path), summary)], output)
-    if manifest.origin.stale:
+    if manifest.origin.stopped_member:
+        click.echo(printable(manifest.origin.describe_stopped_member()), err=True)
+    elif manifest.origin.stale:
         warn(
-            f"{path} is stale: its server was stopped or had no quorum, so the snapshot may lack writes "
-            "that other members committed"
+            f"{path} is stale: its server could not confirm that it was up to date, so the snapshot may lack "
+            "writes that other members committed"
         )
 
 
@@ -433,14 +436,66 @@ def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
 
     Archived changes expire when they are older than every remaining snapshot. The newest good
     snapshot of each timeline is always kept, and so is any file that cannot be identified as a
-    backup.
+    backup. If nothing is deleted, the command explains why.
 
     \b
     Example:
       dqlite-py snapshot prune --dir /mnt/backup --retention 3 --max-age 720h
     """
     policy = RetentionPolicy(count, parsing.duration_parser()("max-age", max_age))
-    retention.prune_destination(_inventory(directory), name, policy, time.time(), _print_deleted, warn)
+    inventory, deleted, warnings = _inventory(directory), list[str](), list[str]()
+
+    def on_deleted(path: str) -> None:
+        deleted.append(path)
+        _print_deleted(path)
+
+    def on_warning(message: str) -> None:
+        warnings.append(message)
+        warn(message)
+
+    retention.prune_destination(inventory, name, policy, time.time(), on_deleted, on_warning)
+    if not deleted:
+        for line in _why_nothing_expired(inventory, name, policy, has_warned=bool(warnings)):
+            click.echo(printable(line), err=True)
+
+
+def _why_nothing_expired(
+    inventory: BackupInventory, prefix: str, policy: RetentionPolicy, *, has_warned: bool
+) -> Iterator[str]:
+    """Yield the lines that explain why pruning deleted no file."""
+    snapshots = list(inventory.snapshots())
+    selected = [one for one in snapshots if one.file.series.startswith(prefix)]
+    if has_warned:
+        yield "Nothing was deleted. Apart from the backups named above, none has expired."
+    elif not snapshots:
+        yield "Nothing was deleted, because there are no snapshots."
+    elif not selected:
+        names = ", ".join(sorted({one.file.series for one in snapshots}))
+        yield f"Nothing was deleted, because no snapshot's name starts with {prefix}. The names are: {names}."
+    else:
+        age = "none but its newest is older than --max-age" if policy.max_age_s else "--max-age is not set"
+        yield (
+            f"Nothing was deleted, because no series has more than {policy.max_count} snapshots (--retention), and "
+            f"{age}. Each series is counted separately:"
+        )
+        for series, count in sorted(Counter(map(_series_label, selected)).items()):
+            yield f"  {series}: {count}"
+    for timeline in inventory.timelines.values():
+        if timeline.segments and not has_warned:
+            oldest = min(timeline.snapshots, key=lambda one: one.origin.first_replay_index, default=None)
+            why = (
+                f"they are not older than its oldest snapshot, {oldest.file.name}. To free their space, save a new "
+                "snapshot and delete the older ones"
+                if oldest
+                else "it has no snapshot that makes them obsolete"
+            )
+            yield f"The archived changes of timeline {timeline.cluster_id:x} are kept, because {why}."
+
+
+def _series_label(snapshot: ListedSnapshot) -> str:
+    origin = snapshot.origin
+    series = {retention.SCHEDULE_TRIGGER: "scheduled", retention.BASE_TRIGGER: "base"}.get(origin.trigger)
+    return f"{'stale ' * origin.stale}{series or snapshot.file.series} of timeline {origin.cluster_id:x}"
 
 
 @command.command("delete")

@@ -223,13 +223,18 @@ class LogWriter:
             self._clean_up()
         return result
 
-    def close(self) -> None:
+    def close(self, commit: int = 0) -> None:
         """Finish the Raft log at shutdown by appending an empty batch with the latest commit index.
+
+        The stored commit index is raised to ``commit``, whose entry must be in the log.
 
         At the next start, this batch proves that all earlier batches were completely written. It is
         omitted if the log already ends with such a batch, after a disk failure, or if the disk is
         full.
         """
+        current = self._pending_hard_state or self._hard_state
+        if commit > current.commit:
+            self._pending_hard_state = HardState(current.term, current.vote, commit)
         needs_final_batch = self._ends_with_entries or self._pending_hard_state is not None
         if needs_final_batch and self._failure is None:
             with suppress(DiskFull):  # the next start then recovers as after a crash

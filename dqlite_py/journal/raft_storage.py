@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from dqlite_py.errors import CorruptFile, DiskFailed, classify_disk_error
 from dqlite_py.journal.log_writer import LogStorageLimits, LogWriter, LogWriteResult
@@ -16,6 +17,8 @@ from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from dqlite_py.seams import Disk
+
+_SCAN_BYTES: Final = 8 << 20  # read at a time by ``entries_from``
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +247,13 @@ class RaftStorage:
             entries.append(entry)
         return entries
 
+    def entries_from(self, first: int) -> Iterator[Entry]:
+        """Yield the entries from index ``first`` to the end of the log. Blocks, and raises as ``entries`` does."""
+        while first <= self._index.last:
+            batch = self.entries(first, self._index.last + 1, _SCAN_BYTES)
+            yield from batch
+            first += len(batch)
+
     def last_index_to_compact(self, end: int, max_entries: int, max_bytes: int) -> int:
         """Return the last log index to compact away, so that only a limited tail remains.
 
@@ -275,10 +285,10 @@ class RaftStorage:
         """
         return LogResetResult(manifest, self._writer.start_empty_log_after(manifest.index, manifest.term))
 
-    def close(self) -> None:
-        """Store the commit index and close all files. Worker thread only; raises DiskFailed."""
+    def close(self, commit: int = 0) -> None:
+        """Store the commit index, raised to ``commit``, and close all files. Worker thread only; raises DiskFailed."""
         try:
-            self._writer.close()
+            self._writer.close(commit)
         finally:
             self._spares.close()
             for segment in self._readers.values():
