@@ -13,13 +13,14 @@ import os
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 import apsw
 
 from dqlite_py.auth import tables
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
+from dqlite_py.backup.side_effects import ExternalAccess, describe_restore, read_external_access
 from dqlite_py.backup.snapshot_file import (
     ManifestDatabaseEntry,
     SnapshotFileReader,
@@ -37,6 +38,7 @@ from dqlite_py.kv import compaction, store
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk
+from dqlite_py.system.escaping import printable
 from dqlite_py.vfs.checksums import StreamingChecksums
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, page_size_from_header
 from dqlite_py.webhooks.table import detach_from_cluster
@@ -105,7 +107,7 @@ class RestoreSource:
     def open_snapshot(self, scratch: str | None, tick: Tick = ignore_progress) -> Iterator[SnapshotFileReader]:
         """Yield the state to restore as an open snapshot. Blocks; raises SnapshotRefused.
 
-        Warns if the snapshot may lack acknowledged writes. Temporary files go into ``scratch``, or
+        Warns if a member without a quorum saved the snapshot. Temporary files go into ``scratch``, or
         else into the system's temporary directory.
         """
         # Imported lazily, because most servers never restore.
@@ -115,7 +117,8 @@ class RestoreSource:
         with rewind.open_snapshot_at_recovery_target(
             self.path, self.target or RecoveryTarget(), self.identities, scratch, tick, self.warn
         ) as archive:
-            if archive.manifest.origin.stale:
+            origin = archive.manifest.origin
+            if origin.stale and not origin.stopped_member:
                 self.warn(
                     f"the state in {self.path} is stale: the member that saved it could not "
                     "confirm that it was up to date, so acknowledged writes may be missing"
@@ -137,6 +140,15 @@ class StagedDatabases:
     records: tuple[DatabaseRecord, ...]
     revision: int = 0  # of the keyspace, after any bump
     saved_cluster_id: int = 0  # 0: the snapshot does not name its cluster
+    external_access: ExternalAccess = field(default_factory=ExternalAccess)
+    content_note: str = ""  # for a snapshot of a stopped member: which writes it contains
+
+    def report_lines(self, replaced: ExternalAccess | None = None) -> list[str]:
+        """Return the paragraphs that tell the operator what installing these databases does, apart from the data.
+
+        ``replaced`` is the state of the member that they overwrite, if it is known.
+        """
+        return [*filter(None, [self.content_note]), *describe_restore(self.external_access, replaced)]
 
 
 def stage_backup(
@@ -181,7 +193,7 @@ def stage_snapshot(
             _unpack(archive, one, directory, index - len(databases) + number, tick)
             for number, one in enumerate(databases, 1)
         )
-        revision = _reset_keyspace(f"{directory}/{PRIMARY_DATABASE}.sqlite", revisions)
+        revision, access = _reset_keyspace(f"{directory}/{PRIMARY_DATABASE}.sqlite", revisions)
         for record in records:
             path = f"{directory}/{record.file_name}"
             base = BaseIndex(index=index, last_write_index=index, entry_metadata=RESTORED_MARKER)
@@ -192,7 +204,8 @@ def stage_snapshot(
     except BaseException:
         disk.rmtree(directory)
         raise
-    return StagedDatabases(directory, origin.index, index, records, revision, origin.cluster_id)
+    note = printable(origin.describe_stopped_member()) if origin.stopped_member else ""
+    return StagedDatabases(directory, origin.index, index, records, revision, origin.cluster_id, access, note)
 
 
 def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk) -> None:
@@ -230,8 +243,8 @@ def _page_checksums(path: str, page_size: int, tick: Tick) -> array[int]:
     return image.checksums
 
 
-def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
-    """Prepare a restored etcd database for use in a new cluster, and return its revision.
+def _reset_keyspace(path: str, revisions: RevisionBump) -> tuple[int, ExternalAccess]:
+    """Prepare a restored etcd database for use in a new cluster; return its revision, webhooks and tokens.
 
     Deletes the old cluster's alarms, login tokens and downgrade target, stops its webhooks, and
     raises the revision as ``revisions`` specifies.
@@ -256,9 +269,9 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
             if newest > saved:
                 compacted = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
                 compaction.set_compact_revision(session, newest, compacted, newest)
+            return newest, read_external_access(session)
     except apsw.Error as error:
         raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
-    return newest
 
 
 def initial_state_with_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:
@@ -303,8 +316,8 @@ def restore_data_dir(
     disk: Disk,
     beginning: InitialState,
     revisions: RevisionBump = NO_REVISION_BUMP,
-) -> None:
-    """Create ``data_dir`` for the only member of a new cluster, with the data of a backup.
+) -> list[str]:
+    """Create ``data_dir`` for the only member of a new cluster from a backup; return a report for the operator.
 
     The directory appears atomically. Raises SnapshotRefused if the backup is unusable, or if
     ``data_dir`` is a mount point or is not empty. Raises DiskFailed on an I/O error.
@@ -334,6 +347,7 @@ def restore_data_dir(
     except BaseException:
         disk.rmtree(unfinished)
         raise
+    return staged.report_lines()
 
 
 def _is_empty(path: str) -> bool:

@@ -6,7 +6,7 @@ import os
 import secrets
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -16,8 +16,16 @@ from dqlite_py.backup.snapshot_file import ManifestDatabaseEntry, SnapshotFileRe
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.connection_monitor import abort_if_cannot_connect
 from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
+from dqlite_py.cli.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    driver_settings,
+    parse_endpoints,
+)
 from dqlite_py.cli.progress import progress_bar
+from dqlite_py.cli.rpc import call_first_available
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -30,6 +38,7 @@ from dqlite_py.client.session import open_session
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import load
+from dqlite_py.pb import webhook_pb2
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.system.disk import OsDisk
@@ -39,6 +48,13 @@ from dqlite_py.system.ownership import as_owner_of
 CONNECT_TIMEOUT_S: Final = 10.0
 _SERVER_TABLES_BYTES: Final = 64 << 10  # the most that the server adds to a newly restored file
 _USER_OBJECTS: Final = "SELECT 1 FROM sqlite_schema WHERE tbl_name NOT GLOB '_dqlite_*' LIMIT 1"
+
+
+class _UploadOutcome(NamedTuple):
+    """Whether a database's change log was on before a restore, and whether it is on afterwards."""
+
+    had_change_log: bool
+    has_change_log: bool
 
 
 @click.command("restore")
@@ -137,7 +153,9 @@ def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBu
     config = load({**names, "data-dir": data_dir}, {}, {})
     with as_owner_of(config.member.data_dir):
         beginning = create_single_member_cluster(config, secrets.token_bytes)
-        restore_data_dir(backup, config.member.data_dir, OsDisk(), beginning, revisions)
+        report = restore_data_dir(backup, config.member.data_dir, OsDisk(), beginning, revisions)
+    for paragraph in report:
+        click.echo(paragraph, err=True)
     click.echo(
         f"Restored the backup into {printable(data_dir)}. Start the first server of the new cluster "
         f"with:\n\ndqlite-py server --data-dir {printable(data_dir)}"
@@ -165,11 +183,14 @@ def _restore_database(
         opened.extract(saved, unpacked)
         try:
             with closing(_connect(target, targets)) as connection:
-                _upload(connection, unpacked, saved, targets)
+                outcome = _upload(connection, unpacked, saved, targets)
                 ((enforces,),) = connection.execute("PRAGMA foreign_keys")
         except Error as error:
             raise explain_driver_error(str(error), targets[0]) from None
     click.echo(f"restored database {printable(target)}")
+    if opened.manifest.origin.stopped_member:
+        click.echo(printable(opened.manifest.origin.describe_stopped_member()), err=True)
+    _report_webhook(target, outcome, targets)
     if saved.foreign_keys != bool(enforces):
         was, switch = ("enforced", "ON") if saved.foreign_keys else ("not enforced", "OFF")
         click.echo(
@@ -180,13 +201,34 @@ def _restore_database(
         )
 
 
+def _report_webhook(database: str, outcome: _UploadOutcome, targets: Sequence[ServerTarget]) -> None:
+    """Warn if the restore turned off the change log of ``database``, or if its webhook cannot continue."""
+    name = printable(database)
+    if outcome.had_change_log and outcome.has_change_log:
+        return  # feeds and webhooks continue
+    if outcome.had_change_log:
+        warn(f"the change log of {name} is now off, as it was in the backup, so its change feeds have ended")
+    first = "" if outcome.has_change_log else "run PRAGMA change_log=ON in it, and then "
+    remedy = f"To resume it, {first}run `dqlite-py webhook reset {name}`"
+    try:
+        _, response = call_first_available(list(targets), webhook_pb2.ListWebhooksRequest())
+    except CallRefused:  # only root may list webhooks, and 0.2.0 has none
+        if outcome.had_change_log:
+            warn(f"if {name} has a webhook, it has stopped. {remedy}")
+        return
+    if any(webhook.database == database for webhook in response.webhooks):
+        warn(f"the webhook of {name} is stopped. {remedy}")
+
+
 def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
     by_address = {str(target): target for target in targets}
     settings = driver_settings(by_address, database=database, timeout_s=CONNECT_TIMEOUT_S, autocommit=True)
     return Connection(open_session(settings, lambda address: by_address[address].driver_transport()))
 
 
-def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, targets: Sequence[ServerTarget]) -> None:
+def _upload(
+    connection: Connection, path: str, saved: ManifestDatabaseEntry, targets: Sequence[ServerTarget]
+) -> _UploadOutcome:
     """Restore the connection's database from the SQLite file ``path``, including its settings.
 
     The settings are the database's size quota and its ``PRAGMA change_log`` value, as the backup
@@ -203,6 +245,7 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
             reason=f"database {printable(name)} already exists and is not empty: choose another name with --as, "
             f"or drop it with `dqlite-py sql -c '.drop {printable(name)}'`"
         )
+    had_change_log = bool(existing) and connection.execute("PRAGMA change_log").fetchall() != [(0,)]
     with open_immutable(path) as source:
         ((log_bytes,),) = source.execute(change_log.RETENTION_QUERY)
     # A database may be at or above its quota, which would refuse the upload.
@@ -227,6 +270,7 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
             f"({error}). Set them manually: the quota was {saved.quota_bytes} bytes, and PRAGMA "
             f"change_log was {log_bytes}."
         ) from error
+    return _UploadOutcome(had_change_log, log_bytes > 0)
 
 
 def _apply_settings(connection: Connection, quota_bytes: int, log_bytes: int) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from dqlite_py.backup.side_effects import describe_reset, external_access_of_stopped_member
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
@@ -95,10 +96,12 @@ async def reset_if_safe(
     probes = await probe_other_members(config, datadir, survivor.other_members, token, security)
     if objection := reset_refusal_reason(survivor, probes):
         raise StartRefused(reason=objection)
+    with preserve_log_mtime(datadir.raft_path):
+        access = external_access_of_stopped_member(datadir, disk)
     resets.reset_to_single_member(datadir, disk, secrets.token_bytes)
     assert datadir.identity is not None
     audit.log_event("cluster.reset", cluster=f"{datadir.identity.cluster_id:x}")
-    return _report_lines(survivor, written_s, datadir.identity.cluster_id, probes)
+    return [*_report_lines(survivor, written_s, datadir.identity.cluster_id, probes), *describe_reset(access)]
 
 
 async def probe_other_members(

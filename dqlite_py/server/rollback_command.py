@@ -14,6 +14,7 @@ from hashlib import sha256
 from dqlite_py.backup import rollback
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
 from dqlite_py.backup.rollback import InPlaceRestoreRecord
+from dqlite_py.backup.side_effects import external_access_of_stopped_member
 from dqlite_py.backup.snapshot_file import SnapshotManifest
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
@@ -68,8 +69,11 @@ async def roll_back_to_backup(
             staged = rollback.prepare_in_place_restore(datadir, disk, archive, state, revisions)
         await require_others_stopped()  # unpacking takes long enough for a restart
         saved_name, cluster_id = _unused_name(datadir, disk), state.identity.cluster_id
+        with preserve_log_mtime(datadir.raft_path):
+            replaced = external_access_of_stopped_member(datadir, disk)
         report = [
             *_describe_data(backup.path, archive.manifest, staged),
+            *staged.report_lines(replaced),
             *_describe_cluster(datadir, cluster_id, others, saved_name),
         ]
         rollback.record_restore_decision(datadir, InPlaceRestoreRecord(cluster_id, saved_name, request, report))

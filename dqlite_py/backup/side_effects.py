@@ -1,0 +1,106 @@
+"""The effects of a restore or a cluster reset on webhooks and access control, as text for the operator."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+import apsw
+
+from dqlite_py.auth import tables
+from dqlite_py.backup.stopped_keyspace import open_stopped_keyspace
+from dqlite_py.errors import CorruptFile, DiskFailed
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.seams import Disk
+from dqlite_py.system.escaping import printable
+from dqlite_py.webhooks import table as webhook_table
+
+log = logging.getLogger(__name__)
+
+
+class ExternalAccess(NamedTuple):
+    """The state of a primary database on which programs outside the cluster depend."""
+
+    webhooks: Collection[str] = ()  # the names of their databases
+    bearer_tokens: Mapping[str, str] = {}  # the user of each token that has not expired, by the token's id
+    is_auth_enabled: bool = False
+
+
+def read_external_access(session: SqlConnection) -> ExternalAccess:
+    """Read the webhooks and the access control of a primary database."""
+    auth, now_s = tables.load_state(session), time.time()
+    tokens = {key: token.user for key, token in auth.bearer_tokens.items() if not 0 < token.expires_s <= now_s}
+    return ExternalAccess(tuple(webhook_table.load(session)), tokens, auth.enabled)
+
+
+def external_access_of_stopped_member(datadir: DataDir, disk: Disk) -> ExternalAccess | None:
+    """Return the webhooks and the access control of a stopped member, or None if they are unreadable. Blocks.
+
+    Damage is a common reason for a recovery, so it must not prevent one.
+    """
+    try:
+        with open_stopped_keyspace(datadir, disk) as session:
+            return read_external_access(session)
+    except (CorruptFile, DiskFailed, OSError, apsw.Error) as error:
+        log.warning("the current webhooks and bearer tokens cannot be read", extra={"reason": str(error)})
+        return None
+
+
+def describe_restore(restored: ExternalAccess, replaced: ExternalAccess | None) -> Iterator[str]:
+    """Yield one paragraph for each effect of a restore that the operator must act on.
+
+    ``replaced`` is the state that the restore overwrites, or None if that is unknown.
+    """
+    if restored.webhooks:
+        yield _stopped_webhooks(restored.webhooks)
+    if replaced is None:
+        if restored.bearer_tokens:
+            yield (
+                "The backup's bearer tokens are valid, even those that were revoked after it was taken: "
+                f"{_tokens(restored.bearer_tokens)}. Revoke those again with `dqlite-py bearer-token revoke ID`."
+            )
+        return
+    if removed := [name for name in replaced.webhooks if name not in restored.webhooks]:
+        yield (
+            f"The webhooks of these databases are not in the backup, so they were removed: {_names(removed)}. "
+            "Create them again with `dqlite-py webhook set DATABASE URL`."
+        )
+    if revived := _only_in(restored.bearer_tokens, replaced.bearer_tokens):
+        yield (
+            f"These bearer tokens were revoked after the backup, and are valid again: {_tokens(revived)}. "
+            "Revoke them again with `dqlite-py bearer-token revoke ID`."
+        )
+    if lost := _only_in(replaced.bearer_tokens, restored.bearer_tokens):
+        yield f"These bearer tokens are not in the backup, so they no longer work: {_tokens(lost)}."
+    if replaced.is_auth_enabled and not restored.is_auth_enabled:
+        yield "Authentication is disabled in the backup, so every client now has full access."
+
+
+def describe_reset(kept: ExternalAccess | None) -> Iterator[str]:
+    """Yield a paragraph if a cluster reset stops webhooks. ``kept`` is the survivor's state, or None if unknown."""
+    if kept is None:
+        yield "A reset stops all webhooks. Check them with `dqlite-py webhook list`."
+    elif kept.webhooks:
+        yield _stopped_webhooks(kept.webhooks)
+
+
+def _stopped_webhooks(databases: Collection[str]) -> str:
+    return (
+        f"The webhooks of these databases are stopped: {_names(databases)}. Resume each with `dqlite-py webhook "
+        "reset DATABASE`, or remove it if this cluster is a copy."
+    )
+
+
+def _only_in(tokens: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:
+    return {key: user for key, user in tokens.items() if key not in others}
+
+
+def _names(databases: Collection[str]) -> str:
+    return ", ".join(map(printable, databases))
+
+
+def _tokens(tokens: Mapping[str, str]) -> str:
+    return ", ".join(f"{printable(key)} (user {printable(user)})" for key, user in tokens.items())
