@@ -43,6 +43,7 @@ class SnapshotOrigin:
     # The number of entries, ending at ``index``, that the stopped member did not know to be
     # committed. A leader of a later term may have replaced them.
     unconfirmed_entries: int = 0
+    history_mark: int = 0  # identifies the log that led to ``index`` (see ``history``); 0 if unknown
 
     @property
     def first_replay_index(self) -> int:
@@ -189,6 +190,7 @@ def _origin_to_fields(origin: SnapshotOrigin) -> dict[str, Any]:
         "reliable_time": origin.has_reliable_time,
         "stopped_member": origin.stopped_member,
         "unconfirmed_entries": origin.unconfirmed_entries,
+        "history_mark": origin.history_mark,
     }
 
 
@@ -207,6 +209,7 @@ def _origin_from_fields(fields: Mapping[str, Any]) -> SnapshotOrigin:
         bool(fields.get("reliable_time", True)),
         str(fields.get("stopped_member", "")),
         int(fields.get("unconfirmed_entries", 0)),
+        int(fields.get("history_mark", 0)),
     )
     datetime.fromtimestamp(origin.unix_time_s, UTC)  # raises for a time that cannot be displayed
     return origin

@@ -21,7 +21,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.backup import restore, rollback, s3, scratch, snapshot_file
+from dqlite_py.backup import history, restore, rollback, s3, scratch, snapshot_file
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
 from dqlite_py.backup.saver import sources_from_database_copies
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
@@ -226,6 +226,7 @@ async def _export(datadir: DataDir, origin: SnapshotOrigin, path: str, recipient
         replica = Replica(await assemble_replica(datadir, EtcdStateMachine(), world, settings))
         try:
             copy = await _replay_and_copy(replica, origin.index)
+            origin = replace(origin, history_mark=history.mark_in_log(replica, copy.index))
         finally:
             await replica.close()
     finally:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from dqlite_py.backup import s3, snapshot_file, storage
+from dqlite_py.backup import history, s3, snapshot_file, storage
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
@@ -127,6 +127,7 @@ class SnapshotSaver:
                 parent_cluster_id=parent_id,
                 branch_index=branch_index,
                 has_reliable_time=now.is_reliable,
+                history_mark=history.mark_in_log(self._replica, copy.index),
             )
             yield origin, sources_from_database_copies(copy)
         finally:
