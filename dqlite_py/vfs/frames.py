@@ -292,6 +292,18 @@ def _decode_deltas(data: bytes, read_previous: PreviousPageReader) -> FrameBatch
     return FrameBatch(page_size, page_count, tuple(pages))
 
 
+def resulting_checksums(data: bytes) -> dict[int, int]:
+    """Return the checksum of each page after an encoded batch, by page number. No previous page is needed."""
+    if not has_deltas(data):
+        return {number: page_checksum(number, image) for number, image in decode(data).pages}
+    checksums, at = {}, _DELTAS.size
+    while at < len(data):
+        number, checksum, length = _DELTA.unpack_from(data, at)
+        checksums[number] = checksum
+        at += _DELTA.size + (length & ~_IS_DELTA)
+    return checksums
+
+
 def has_deltas(data: bytes) -> bool:
     """Return whether an encoded batch uses deltas, so decoding it needs the previous pages."""
     return data[0] == DELTAS_LZ4
