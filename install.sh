@@ -852,7 +852,7 @@ input_files() {
         say "$config_file"
         configured '[a-z-]+-file'
         extension_files
-        configured snapshot-recipients | sed '/^ *age1/d'
+        configured snapshot-recipients | tr , '\n' | sed -E 's/^ +//; /^(age1|ssh-[a-z0-9]+ |$)/d'
         configured auth-token | tr , '\n' | sed -n -E 's/^ *(pub|priv)-key=//p'
         if [ ! -e "$(data_directory)/identity.json" ]; then
             configured 'restore|restore-identity' | sed '\,://,d'

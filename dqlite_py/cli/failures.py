@@ -50,7 +50,8 @@ def report_failure(error: DqliteError) -> int:
     if isinstance(error, InvariantBroken):
         traceback.print_exception(error)
     if isinstance(error, InvalidSetting):
-        print_error(f"--{error.setting}: {error.reason}")
+        is_variable = "_" in error.setting  # no flag has an underscore
+        print_error(f"{'' if is_variable else '--'}{error.setting}: {error.reason}")
         return EXIT_USAGE
     if isinstance(error, CorruptFile):
         print_error(f"{error}. {CORRUPTION_ADVICE}")

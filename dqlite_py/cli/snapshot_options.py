@@ -14,6 +14,7 @@ from dqlite_py.backup import s3
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
+from dqlite_py.config.misspellings import refuse_misspelled_variables
 from dqlite_py.system.escaping import printable
 
 DIRECTORY_OPTION = click.option(
@@ -23,6 +24,7 @@ DIRECTORY_OPTION = click.option(
     show_default=True,
     envvar="DQLITE_PY_SNAPSHOT_DIR",
     metavar="DIR",
+    callback=lambda _context, _parameter, directory: _directory(directory),
     help="Backup directory, or s3://BUCKET/PREFIX.",
 )
 OUTPUT_OPTION = click.option(
@@ -82,6 +84,12 @@ def recovery_target_options(function: Callable[..., None]) -> Callable[..., None
         function(point=RecoveryTarget(until, revision, timeline), **others)
 
     return _UNTIL_OPTION(_REVISION_OPTION(TIMELINE_OPTION(with_point)))
+
+
+def _directory(directory: str) -> str:
+    """Return the value of ``--dir``. Every command that reads backup settings from variables has it."""
+    refuse_misspelled_variables(os.environ)
+    return directory
 
 
 def _recipients(values: Sequence[str]) -> AgeRecipients:

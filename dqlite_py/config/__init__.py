@@ -16,6 +16,7 @@ from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, T
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
 from dqlite_py.config.loading import DEFAULT_PEER_URLS, load
+from dqlite_py.config.misspellings import nearest
 from dqlite_py.config.parsing import JwtConfig
 from dqlite_py.config.settings import (
     SETTINGS,
@@ -29,7 +30,7 @@ from dqlite_py.config.settings import (
     ServingConfig,
     TlsConfig,
 )
-from dqlite_py.config.sources import flag_names, nearest
+from dqlite_py.config.sources import flag_names
 
 __all__ = [
     "DEFAULT_PEER_URLS",

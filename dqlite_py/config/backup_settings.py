@@ -65,9 +65,12 @@ class SnapshotConfig:
         "Archive all changes at this interval, for point-in-time recovery. 0 disables archiving.",
         placeholder="DURATION",
     )
-    recipients: str = text_setting(
+    recipients: str = setting(
         "snapshot-recipients",
-        "Encrypt backups to these age public keys, or to the keys in this file.",
+        parsing.parse_joined_list,
+        "",
+        "Encrypt backups to these age public keys, or to the keys in these files. If unset, the server uses the "
+        "recipients of the other members.",
         placeholder="KEYS",
     )
 

@@ -65,6 +65,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     values.update(_peer_urls_for_joining(values, listens=listens))
     data_dir = data_directory.resolve_data_directory(values["data-dir"] or f"{values['name']}.dqlite")
     _require_backup_directories(values, data_dir)
+    _refuse_ignored_recipients(sources, values)
     sources.notices += _idle_backup_settings(sources, values)
     if not listens and not values["initial-advertise-peer-urls"]:
         values.update(_peer_urls_from_last_start(data_dir))
@@ -108,6 +109,14 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
         data_directory.reject_file_as_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
     if values["snapshot-mirror"]:
         data_directory.reject_file_as_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
+
+
+def _refuse_ignored_recipients(sources: SettingSources, values: Mapping[str, Any]) -> None:
+    """Raise InvalidSetting if backups would be plaintext because a settings file replaces the recipients."""
+    ignored = sources.find_overridden("snapshot-recipients")
+    if ignored and not values["snapshot-recipients"] and (values["snapshot-schedule"] or values["snapshot-changes"]):
+        reason = f"the file replaces {ignored}, so backups would not be encrypted; add snapshot-recipients to the file"
+        raise InvalidSetting(setting="config-file", reason=reason)
 
 
 def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) -> list[IneffectiveSettingNotice]:

@@ -70,6 +70,19 @@ def parse_list(setting: str, value: Any) -> list[str]:
     return [parse_text(setting, item).strip() for item in items if item]
 
 
+def parse_joined_list(setting: str, value: Any) -> str:
+    """Parse a list, or comma-separated text, into comma-separated text.
+
+    An empty item in a list is an error, because it usually comes from a template's missing value.
+    """
+    if not isinstance(value, list | tuple):
+        return parse_text(setting, value)
+    items = [parse_text(setting, item).strip() for item in value]
+    if not all(items):
+        raise InvalidSetting(setting=setting, reason="the list has an empty item")
+    return ",".join(items)
+
+
 def urls_parser(schemes: Sequence[str] = ALL_SCHEMES) -> SettingParser:
     """Return a parser for a list of URLs with these schemes. Like etcd, it drops duplicates."""
 
@@ -378,7 +391,7 @@ def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
 
     Return None for the value ``simple``, which selects etcd's simple tokens instead of JWTs.
     """
-    kind, *options = parse_text(setting, value).split(",")
+    kind, *options = parse_joined_list(setting, value).split(",")
     if kind in {SIMPLE_TOKENS, ""}:
         return None
     if kind != JWT_TOKENS:

@@ -9,14 +9,20 @@ from __future__ import annotations
 import codecs
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import yaml
 
 from dqlite_py.config.etcd_flags import NO_DISCOVERY_REASON, flag_aliases
+from dqlite_py.config.misspellings import (
+    nearest,
+    normalize_name,
+    resembles_protected_setting,
+    suggest_protected_setting,
+)
 from dqlite_py.config.settings import IneffectiveSettingNotice
-from dqlite_py.config.sources import SettingsFile, flag_names, nearest, normalize_name
+from dqlite_py.config.sources import SettingsFile, flag_names
 
 _SIDE = ("cert-file", "key-file", "client-cert-auth", "trusted-ca-file", "auto-tls")
 _DIALLING = ("client-cert-file", "client-key-file")
@@ -48,21 +54,14 @@ _OBSOLETE: Mapping[str, str] = {
     "debug": "log-level",
     "log-output": "log-outputs",
     "log-package-levels": "log-level",
+    "peer-ca-file": "peer-trusted-ca-file",
     "peer-client-cert-auth": "client-cert-auth",
 }
+_EXTENSION_PREFIX = "x-"  # of keys that are meant for other tools
 # If a typo left one of these unset, the server would found an empty cluster in another directory,
-# or accept connections without authentication.
-_CRITICAL = frozenset(
-    {
-        "data-dir",
-        "token",
-        "token-file",
-        "client-cert-auth",
-        "peer-client-cert-auth",
-        "client-transport-security",
-        "peer-transport-security",
-    }
-)
+# or accept connections without authentication. ``misspellings`` covers the other security settings.
+_CRITICAL = frozenset({"data-dir", "client-transport-security", "peer-transport-security"})
+_SECURITY_KEYS = frozenset((*SECTIONS["client-transport-security"], *SECTIONS["peer-transport-security"]))
 
 
 def read_config_file(path: str) -> dict[str, Any]:
@@ -70,8 +69,8 @@ def read_config_file(path: str) -> dict[str, Any]:
 
     A file named ``*.toml`` is parsed as TOML, and any other file as YAML or JSON. As in etcd, an
     unknown key is ignored; the result's ``notices`` lists such keys. Raises InvalidSetting if the
-    file cannot be read or is malformed. It is also raised for a misspelling of a critical setting,
-    such as data-dir or client-cert-auth.
+    file cannot be read or is malformed. It is also raised for an unknown key that resembles
+    data-dir, or a backup or security setting.
     """
     settings = SettingsFile(path)
     try:
@@ -133,23 +132,50 @@ def _settings(
 
 
 def _ignored(
-    settings: SettingsFile, entry: SettingsEntry, known: Iterable[str], critical: frozenset[str]
+    settings: SettingsFile, entry: SettingsEntry, known: Collection[str], critical: frozenset[str]
 ) -> IneffectiveSettingNotice:
     """Return the warning for an unknown key in the settings file.
 
-    Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``,
-    or if it configures etcd's discovery, which is not supported.
+    Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``
+    or of a backup or security setting, or if it configures etcd's discovery, which is not supported.
     """
     if entry.key == "discovery-config" and entry.value:  # etcd does not ignore it
         raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
     place = f"{entry.key} ({settings.path}, line {entry.line})"
     if replacement := _OBSOLETE.get(entry.key):
         return IneffectiveSettingNotice(place, f"etcd ignores this key too; the current setting is {replacement}")
-    suggestion = nearest(entry.key, known)
+    suggestion, is_top_level = nearest(entry.key, known), "data-dir" in known
     hint = f"; did you mean {suggestion}?" if suggestion else ""
-    if suggestion in critical:
+    if suggestion in critical or (suggestion in _SECURITY_KEYS and not is_top_level):
         raise settings.error_at(f"unknown setting {entry.key!r}{hint}", entry.line)
+    for path, inner in _unused_keys(entry):
+        if resembles_protected_setting(inner.key):
+            raise settings.error_at(
+                _explain_protected_key(path, inner.key, is_top_level and inner is entry), inner.line
+            )
     return IneffectiveSettingNotice(place, f"unknown setting{hint}")
+
+
+def _unused_keys(entry: SettingsEntry, parents: str = "") -> Iterator[tuple[str, SettingsEntry]]:
+    """Yield an unknown entry and those nested in it, innermost first, each with its dotted path.
+
+    An entry that serves as a YAML anchor, or that is meant for another tool, is skipped.
+    """
+    if entry.is_anchor or entry.key.startswith(_EXTENSION_PREFIX):
+        return
+    for inner in entry.value if _is_table(entry.value) else ():
+        yield from _unused_keys(inner, f"{parents}{entry.key}.")
+    yield parents + entry.key, entry
+
+
+def _explain_protected_key(path: str, key: str, is_top_level: bool) -> str:
+    """Return the error message for an unknown key that resembles a backup or security setting."""
+    if meant := suggest_protected_setting(key):
+        return f"unknown setting {path!r}; did you mean {meant}{'' if is_top_level else ' at the top level'}?"
+    return (
+        f"unknown setting {path!r}, which resembles a backup or security setting. See docs/flags.md for the "
+        f"settings, or prefix the key with {_EXTENSION_PREFIX} if it is meant for another tool"
+    )
 
 
 # --- decoding and parsing -------------------------------------------------------------------------
@@ -176,6 +202,7 @@ class SettingsEntry(NamedTuple):
     key: str
     value: Any
     line: int
+    is_anchor: bool = False  # a YAML alias elsewhere in the file refers to this value
 
 
 def decode_text(data: bytes) -> str:
@@ -224,6 +251,18 @@ class _Loader(yaml.SafeLoader):
     """
 
     yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012 - as the class above has it
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.aliased: set[yaml.Node | None] = set()
+
+    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        """Return the next node, and record it in ``aliased`` if an alias refers to it."""
+        is_alias = self.check_event(yaml.AliasEvent)
+        node = super().compose_node(parent, index)
+        if is_alias:
+            self.aliased.add(node)
+        return node
 
     def scan_to_next_token(self) -> None:
         """Skip whitespace between tokens, including tabs unless they would be indentation."""
@@ -293,10 +332,11 @@ def _of_yaml(loader: _Loader, node: yaml.MappingNode) -> list[SettingsEntry]:
         line = key.start_mark.line + 1
         if not isinstance(key, yaml.ScalarNode):
             raise MalformedSettingsFile("a key must be a string", line)
+        is_anchor = value in loader.aliased and value.start_mark.index > key.start_mark.index
         if isinstance(value, yaml.MappingNode):
-            entries.append(SettingsEntry(key.value, _of_yaml(loader, value), line))
+            entries.append(SettingsEntry(key.value, _of_yaml(loader, value), line, is_anchor))
             continue
         if isinstance(value, yaml.ScalarNode) and value.value.startswith(_CURLY_QUOTES):
             raise MalformedSettingsFile(f'{key.value}: the value has typographic quotes; use straight quotes (")', line)
-        entries.append(SettingsEntry(key.value, loader.construct_object(value, deep=True), line))
+        entries.append(SettingsEntry(key.value, loader.construct_object(value, deep=True), line, is_anchor))
     return entries

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from dqlite_py.config.backup_settings import RECOVERY_ONLY_FLAGS
 from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
+from dqlite_py.config.misspellings import nearest, refuse_misspelled_variables
 from dqlite_py.config.settings import SETTINGS, IneffectiveSettingNotice
 from dqlite_py.errors import InvalidSetting
 
 # Variables that are not settings. Kubernetes, for example, sets some for a service named "etcd".
 _NOT_OURS = ("ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "DQLITE_PY_CONFIG_FILE")
-MIN_SIMILARITY = 0.75  # difflib's ratio; allows one wrong letter in a name of four
 _MAY_BE_EMPTY = frozenset(setting.name for setting in SETTINGS if setting.may_be_empty)
 
 
@@ -88,6 +88,7 @@ class SettingSources:
         self._flags = {name: value for name, value in flags.items() if value is not None}
         self._environ = environ
         self._file = file
+        refuse_misspelled_variables(environ)
         if file:
             self._warn_of_overridden()
         else:
@@ -133,6 +134,11 @@ class SettingSources:
             raise InvalidSetting(setting=flag.name, reason=flag.reason)
         self.notices.append(IneffectiveSettingNotice(given.source, flag.reason))
 
+    def find_overridden(self, name: str) -> str:
+        """Return the flag or variable for ``name`` that the settings file replaces; empty if there is none."""
+        given = [f"--{name}"] if self._flags.get(name) else self._set_variables(name)
+        return given[0] if given and self._file else ""
+
     def _set_variables(self, name: str) -> list[str]:
         every = [
             env_variable_name(one, prefix) for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX) for one in flag_aliases(name)
@@ -159,17 +165,3 @@ class SettingSources:
                 # Other DQLITE_PY_ variables may be meant for the client commands.
                 if hint or prefix == ETCD_ENV_PREFIX:
                     self.notices.append(IneffectiveSettingNotice(env_name, f"unknown setting{hint}"))
-
-
-def normalize_name(name: str) -> str:
-    """Return a name in lower case, without dashes and underscores."""
-    return name.lower().replace("-", "").replace("_", "")
-
-
-def nearest(name: str, known: Iterable[str]) -> str | None:
-    """Return the item of ``known`` that is most similar to ``name``, or None if none is close."""
-    from difflib import get_close_matches  # imported lazily, because typos are rare
-
-    by_squeezed = {normalize_name(one): one for one in known}
-    matches = get_close_matches(normalize_name(name), by_squeezed, n=1, cutoff=MIN_SIMILARITY)
-    return by_squeezed[matches[0]] if matches else None
