@@ -127,7 +127,7 @@ def _server(sources: MetricSources) -> MetricGetters:
         "etcd_server_has_leader": lambda: replica.leader_id != 0,
         "etcd_server_is_leader": lambda: replica.leader_id == replica.member_id,
         "etcd_server_is_learner": lambda: replica.is_learner,
-        "etcd_server_quota_backend_bytes": lambda: max(sources.quota_bytes, 0),
+        "etcd_server_quota_backend_bytes": lambda: max(sources.quota_bytes, -1),
         "etcd_server_health_success": lambda: pages.healthy_count,
         "etcd_server_health_failures": lambda: pages.unhealthy_count,
         "etcd_server_healthcheck": lambda: pages.check_stats.last_result,

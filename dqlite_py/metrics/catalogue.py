@@ -60,7 +60,7 @@ METRIC_FAMILIES: Mapping[str, MetricFamily] = {
     "etcd_server_heartbeat_send_failures_total": _counter(
         "Heartbeats that this member, as the leader, sent at least one interval late."
     ),
-    "etcd_server_quota_backend_bytes": _gauge("Size quota of the etcd keyspace in bytes."),
+    "etcd_server_quota_backend_bytes": _gauge("Size quota of the etcd keyspace in bytes, or -1 if there is none."),
     "etcd_server_snapshot_apply_in_progress_total": _gauge(
         "Whether a Raft snapshot is being installed (1) or not (0)."
     ),
