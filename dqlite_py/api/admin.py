@@ -94,6 +94,7 @@ class AdminHandlers:
             last_log_index=replica.status().last_index,
             backup_destinations=backup_health.assess_backups(self.backups, replica),
             backup_clock_error=self.backups.clock_error,
+            backup_settings=backup_health.describe_settings(self.backups, self.member_name),
             disks=_disk_messages(replica),
             auth_enabled=self.is_auth_enabled(),
             leader_priorities=replica.stats.leader_priorities(),
@@ -107,6 +108,8 @@ class AdminHandlers:
             described.webhooks.extend(self.list_webhooks())
         if call.is_restricted:
             redact_description(described)
+            # A digest can confirm a guess. The status page only compares the digests, and never shows them.
+            described.backup_settings.destination_digests.clear()
         return described
 
     async def _overview(self, _request: pb.OverviewRequest, call: CallContext) -> pb.OverviewResponse:

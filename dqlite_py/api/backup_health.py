@@ -6,11 +6,14 @@ the alerts always agree.
 
 from __future__ import annotations
 
+import os
+import re
 import time
+from hashlib import sha256
 from typing import Final
 
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
+from dqlite_py.pb.admin_pb2 import BackupDestination, BackupSettings, DescribeResponse
 from dqlite_py.replica.replica import Replica
 
 # The settings that name the destinations, in the order of `BackupHealth.destinations`.
@@ -63,7 +66,35 @@ def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s
         archive_overdue=lag_s > ARCHIVE_GRACE_INTERVALS * health.archive_interval_s + ARCHIVE_GRACE_S,
         archive_error=_encodable(health.archive_error),
         retention_error=_encodable(health.retention_error),
+        given_up=_encodable(health.given_up),
     )
+
+
+def describe_settings(backups: BackupHealth, member_name: str) -> BackupSettings:
+    """Return a member's backup settings. Settings that have the same effect get the same values."""
+    if not backups.destinations:
+        return BackupSettings()
+    config = backups.settings
+    locations = dict(zip(DESTINATION_SETTINGS, (config.directory, config.mirror), strict=True))
+    # A destination for each member, such as s3://backups/n1, is not a difference.
+    own_name = re.compile(rf"(?<![^\W_]){re.escape(member_name)}(?![^\W_])")
+    return BackupSettings(
+        # The third field of an SSH key is a comment.
+        recipient_digests=sorted({_digest(" ".join(key.split()[:2])) for key in backups.recipients}),
+        recipients_inherited_from=backups.recipients_inherited_from,
+        schedule=" ".join(config.schedule.split()),
+        retention=config.retention,
+        max_age_s=config.max_age_s,
+        archive_interval_s=config.archive_interval_s,
+        destination_digests={
+            setting: _digest(own_name.sub("*", os.path.normpath(location))) if location else ""
+            for setting, location in locations.items()
+        },
+    )
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:16]
 
 
 def _encodable(text: str) -> str:
@@ -79,6 +110,6 @@ def redact_backup_details(described: DescribeResponse) -> None:
     """Remove backup paths, bucket names and error texts, which only administrators may see."""
     for destination in described.backup_destinations:
         destination.place = ""
-        for name in ("snapshot_error", "archive_error", "retention_error"):
+        for name in ("snapshot_error", "archive_error", "retention_error", "given_up"):
             if getattr(destination, name):
                 setattr(destination, name, REDACTED_ERROR)

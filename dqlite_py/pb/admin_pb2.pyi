@@ -232,6 +232,7 @@ class DescribeResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     LEADER_PRIORITIES_FIELD_NUMBER: _builtins.int
+    BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -282,6 +283,10 @@ class DescribeResponse(_message.Message):
     def leader_priorities(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """The leader priority of this member, and of each other server that has reported one, by member id."""
 
+    @_builtins.property
+    def backup_settings(self) -> Global___BackupSettings:
+        """Versions before 0.4.0 do not set it."""
+
     def __init__(
         self,
         *,
@@ -301,10 +306,11 @@ class DescribeResponse(_message.Message):
         members: _abc.Iterable[Global___ListedMember] | None = ...,
         webhooks: _abc.Iterable[_webhook_pb2.WebhookStatus] | None = ...,
         leader_priorities: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        backup_settings: Global___BackupSettings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "last_log_index", b"last_log_index"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
@@ -316,6 +322,78 @@ class DescribeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_log_index) -> _WhichOneofReturnType__last_log_index | None: ...
 
 Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
+
+@_typing.final
+class BackupSettings(_message.Message):
+    """The backup settings of a member, in a form that can be compared between members. All fields are
+    empty if the member makes no backups.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DestinationDigestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RECIPIENT_DIGESTS_FIELD_NUMBER: _builtins.int
+    RECIPIENTS_INHERITED_FROM_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    RETENTION_FIELD_NUMBER: _builtins.int
+    MAX_AGE_S_FIELD_NUMBER: _builtins.int
+    ARCHIVE_INTERVAL_S_FIELD_NUMBER: _builtins.int
+    DESTINATION_DIGESTS_FIELD_NUMBER: _builtins.int
+    schedule: _builtins.str
+    retention: _builtins.int
+    max_age_s: _builtins.float
+    archive_interval_s: _builtins.float
+    @_builtins.property
+    def recipient_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A digest of each public key to which new backups are encrypted, sorted. Empty for plaintext."""
+
+    @_builtins.property
+    def recipients_inherited_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The members whose recipients this member uses, because it has none of its own."""
+
+    @_builtins.property
+    def destination_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """A digest of each destination by its setting, without the member's name. Empty for users without
+        the role root.
+        """
+
+    def __init__(
+        self,
+        *,
+        recipient_digests: _abc.Iterable[_builtins.str] | None = ...,
+        recipients_inherited_from: _abc.Iterable[_builtins.str] | None = ...,
+        schedule: _builtins.str = ...,
+        retention: _builtins.int = ...,
+        max_age_s: _builtins.float = ...,
+        archive_interval_s: _builtins.float = ...,
+        destination_digests: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_interval_s", b"archive_interval_s", "destination_digests", b"destination_digests", "max_age_s", b"max_age_s", "recipient_digests", b"recipient_digests", "recipients_inherited_from", b"recipients_inherited_from", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSettings: _TypeAlias = BackupSettings  # noqa: Y015
 
 @_typing.final
 class ListedMember(_message.Message):
@@ -438,6 +516,7 @@ class BackupDestination(_message.Message):
     ARCHIVE_ERROR_FIELD_NUMBER: _builtins.int
     RETENTION_ERROR_FIELD_NUMBER: _builtins.int
     SETTING_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """Empty for users without the role root, who also get a placeholder for each error text."""
     snapshot_unix_s: _builtins.float
@@ -458,6 +537,8 @@ class BackupDestination(_message.Message):
     retention_error: _builtins.str
     setting: _builtins.str
     """The setting that names the destination: "snapshot-dir" or "snapshot-mirror"."""
+    given_up: _builtins.str
+    """The backups that this member deleted within the last day for lack of disk space; otherwise empty."""
     def __init__(
         self,
         *,
@@ -472,10 +553,11 @@ class BackupDestination(_message.Message):
         archive_error: _builtins.str = ...,
         retention_error: _builtins.str = ...,
         setting: _builtins.str = ...,
+        given_up: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "place", b"place", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "given_up", b"given_up", "place", b"place", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from dqlite_py.system.escaping import printable
 ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"
 STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
 DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
+SPACE_REMEDY: Final = "give the backups a larger or separate disk, or keep fewer of them (--snapshot-retention)"
 REDACTED_DETAILS_HINT: Final = "For details, see the server's log, or run `dqlite-py status` as the cluster's root user"
 
 
@@ -83,3 +84,6 @@ def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, 
     if destination.retention_error:
         summary = f"old backups in {place} cannot be deleted"
         yield _Problem(summary, DELETE_REMEDY, destination.retention_error, severity=Severity.WARNING), 0
+    if destination.given_up:
+        summary = f"backups in {place} were deleted early for lack of disk space"
+        yield _Problem(summary, SPACE_REMEDY, destination.given_up, severity=Severity.WARNING), 0
