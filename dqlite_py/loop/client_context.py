@@ -38,6 +38,11 @@ class ClientState:
     ``tenant`` names the SQL user or database if the connection carries SQL. Such a connection has a
     lower priority than others when the server is busy.
 
+    ``is_congested`` is set while the client has sent more requests than the server has memory for.
+    Flow control must then keep its further requests with the client.
+
+    ``hold_memory`` is set by the server that owns the connection; see ``hold_request_memory``.
+
     ``has_half_closed`` is set when an HTTP/1.1 client has stopped sending. It may still read its
     response, or be gone. A handler that must not outlast its client sets ``cancels_on_half_close``.
     """
@@ -48,6 +53,8 @@ class ClientState:
         "auth_check_client",
         "cancels_on_half_close",
         "has_half_closed",
+        "hold_memory",
+        "is_congested",
         "on_tenant",
         "reads_paused",
         "tenant",
@@ -56,7 +63,8 @@ class ClientState:
     def __init__(self) -> None:
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
-        self.reads_paused = self.has_half_closed = self.cancels_on_half_close = False
+        self.hold_memory: Callable[[ClientState, int], Callable[[], None]] | None = None
+        self.reads_paused = self.is_congested = self.has_half_closed = self.cancels_on_half_close = False
         self.auth_check_client = PlaceholderClientForAuthReads()
         self._resume_callbacks: list[Callable[[], None]] = []
 
@@ -104,6 +112,18 @@ def bypass_backpressure() -> Iterator[None]:
         yield
     finally:
         CURRENT_CLIENT.reset(token)
+
+
+def hold_request_memory(size_bytes: int) -> Callable[[], None]:
+    """Count a request that has to wait against the current client; return the function that ends this.
+
+    The server receives no further large requests while too much memory is held in this way. Use it
+    only for a wait that ends whatever the client does.
+    """
+    client = CURRENT_CLIENT.get()
+    if isinstance(client, ClientState) and client.hold_memory is not None:
+        return client.hold_memory(client, size_bytes)
+    return lambda: None
 
 
 def is_backpressured(client: object | None) -> bool:

@@ -88,6 +88,7 @@ class Replica:
                 tasks.create_task(components.transport.run(listening))
                 tasks.create_task(components.address_lookup.run())
                 tasks.create_task(components.ticker.run())
+                tasks.create_task(components.router.backlog.run())
                 tasks.create_task(components.tasks.wait_for_failure())
                 await components.state_changes.finish_replay_if_done()
                 if components.raft.conf_state.voters == (self.member_id,):
@@ -101,6 +102,7 @@ class Replica:
             components.read_barrier.fail_all(NoLeader())
             components.router.forwarder.release_all()
             components.leadership.stop()
+            components.router.backlog.stop()
 
     async def wait_ready(self) -> None:
         """Wait until the primary (etcd) database is open on this member."""

@@ -12,7 +12,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario
 
-LIMITS = replace(SMALL_LIMITS, max_queue_commands=10, max_queue_bytes=4000, max_waiting_reads=10)
+LIMITS = replace(SMALL_LIMITS, max_backlog_requests=10, max_backlog_bytes=4000, max_waiting_reads=10)
 
 
 async def response_types(requests: list[Any]) -> list[type[Any]]:

@@ -17,9 +17,15 @@ class ReplicaLimits:
     max_election_ticks: int = 100  # the upper bound when the election timeout adapts to a long RTT or to overload
     max_batch_commands: int = 512
     max_batch_bytes: int = 1 << 20  # a batch takes about ten times its size in memory
-    max_queue_commands: int = 8192
-    max_queue_bytes: int = 64 << 20  # for each queue, and for requests that wait for a leader
-    max_waiting_reads: int = 20_000  # linearizable reads that wait for a read barrier
+    max_queue_commands: int = 32_768
+    max_queue_bytes: int = 64 << 20  # for each queue on the leader
+    # One member's share of the primary database's queue. Its further writes wait in its backlog.
+    write_window_commands: int = 2048
+    write_window_bytes: int = 4 << 20
+    # For the backlog, and likewise for calls that wait for a leader. Flow control normally keeps both far smaller.
+    max_backlog_requests: int = 65_536
+    max_backlog_bytes: int = 256 << 20
+    max_waiting_reads: int = 65_536  # linearizable reads that wait for a read barrier
     max_batches_in_flight: int = 2
     # Pipelined transactions may exceed that number, up to these limits on uncommitted entries.
     max_pipelined_transactions: int = 64

@@ -6,6 +6,7 @@ write. The response is the leader's applied index, followed by the encoded resul
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -25,6 +26,15 @@ class _CommittedWrites(NamedTuple):
     results: dict[Promise[Any], Any]
 
 
+@dataclass(slots=True)
+class _Window:
+    """The forwarded writes to which one leader has not responded yet."""
+
+    leader_id: int
+    commands: int = 0
+    size_bytes: int = 0
+
+
 class WriteForwarder:
     """Sends a follower's writes to the leader, and encodes the leader's responses. Event loop only."""
 
@@ -36,11 +46,23 @@ class WriteForwarder:
         self._machine = machine
         self._applied = env.applied
         self._clock = env.clock
+        self._limits = env.limits
+        self._window = _Window(0)
         self._timeout_s = env.limits.request_timeout_s
         # Committed writes by the log index that must be applied first. ``release_overdue`` limits their age.
         self._unapplied: dict[int, _CommittedWrites] = {}
 
     # --- on a follower ----------------------------------------------------------------------
+    def has_room(self, leader_id: int) -> bool:
+        """Return whether the writes in flight to ``leader_id`` leave room for another.
+
+        The limit also keeps Raft's messages from waiting long behind forwarded writes.
+        """
+        window, limits = self._window, self._limits
+        return window.leader_id != leader_id or (
+            window.commands < limits.write_window_commands and window.size_bytes < limits.write_window_bytes
+        )
+
     def forward(self, leader_id: int, command: Any, timeout_s: float) -> Promise[Any]:
         """Send ``command`` to the leader once, and return a promise of its result.
 
@@ -52,10 +74,17 @@ class WriteForwarder:
         payload = self._machine.encode_command(command)
         call = self._transport.start_call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
         write: Promise[Any] = Promise()
-        call.add_done_callback(partial(self._on_response, write))
+        window = self._window
+        if window.leader_id != leader_id:  # an unreachable former leader must not hold up the new one
+            window = self._window = _Window(leader_id)
+        window.commands += 1
+        window.size_bytes += len(payload)
+        call.add_done_callback(partial(self._on_response, window, len(payload), write))
         return write
 
-    def _on_response(self, write: Promise[Any], call: Promise[bytes]) -> None:
+    def _on_response(self, window: _Window, size_bytes: int, write: Promise[Any], call: Promise[bytes]) -> None:
+        window.commands -= 1
+        window.size_bytes -= size_bytes
         try:
             response = call.result()
             result = self._machine.decode_result(response[_INDEX_BYTES:])

@@ -97,7 +97,7 @@ class WritePipeline:
         self._ledger = ledger
         self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
         self._command_bytes = 0  # of the executing batch
-        self._queue = WriteQueue(env.limits, env.clock)
+        self._queue = self.queue = WriteQueue(env.limits, env.clock)
         self._steps = WriteQueue(env.limits, env.clock)
         self._step_next = True  # other commands have run since the last maintenance step
         self._executing: list[WriteRequest] | None = None

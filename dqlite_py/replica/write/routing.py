@@ -1,15 +1,15 @@
 """Routing of writes and leader-only calls to the current leader.
 
 A request is retried only if it certainly had no effect: there was no leader, the recipient was not
-the leader, or nothing was sent (invariant "unknown is not failed"). A refusal that may be based on
-stale state is rechecked after a read barrier (invariant "no stale results"). All other results and
-errors are passed to the caller unchanged.
+the leader, nothing was sent, or the queue for a write was full (invariant "unknown is not failed").
+A refusal that may be based on stale state is rechecked after a read barrier (invariant "no stale
+results"). All other results and errors are passed to the caller unchanged.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -30,6 +30,7 @@ from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
 from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
 
@@ -54,6 +55,7 @@ class LeaderRouter:
         self._raft = driver.raft
         self._leadership = leadership
         self.forwarder = WriteForwarder(env, driver, transport, machine)
+        self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change)
         self._transport = transport
         self._machine = machine
         self._barrier = barrier
@@ -79,7 +81,7 @@ class LeaderRouter:
         limits, now_s = self._limits, self._clock.now_s()
         if now_s >= deadline_s:
             raise RequestTimeout
-        if self._waiting >= limits.max_queue_commands or self._waiting_bytes + size_bytes > limits.max_queue_bytes:
+        if self._waiting >= limits.max_backlog_requests or self._waiting_bytes + size_bytes > limits.max_backlog_bytes:
             raise TooManyRequests
         wait_s = min(limits.tick_interval_s, deadline_s - now_s)
         self._waiting += 1
@@ -91,27 +93,32 @@ class LeaderRouter:
             self._waiting_bytes -= size_bytes
 
     # --- writes -----------------------------------------------------------------------------
-    def write(self, command: Any) -> Promise[Any] | Coroutine[Any, Any, Any]:
-        """Execute ``command`` on the leader; see ``ReplicaPort.write``.
-
-        While a leader is known, this returns a promise, so the caller does not need a task.
-        """
+    def write(self, command: Any) -> Promise[Any]:
+        """Execute ``command`` on the leader; see ``ReplicaPort.write``."""
         deadline_s = self._clock.now_s() + self._timeout_s
         if command.is_leader_bound:
             return self._submit(command, command.size_bytes, deadline_s)
+        backlog = self.backlog
+        if backlog.waiting or not self._has_room():
+            return backlog.add(command, deadline_s)
         try:
             promise = self._send(command, deadline_s)
-        except _NO_EFFECT:
-            return self._write(command, deadline_s)
-        promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
+        except RETRYABLE_ERRORS:
+            return backlog.add(command, deadline_s)
+        promise.retry_on(RETRYABLE_ERRORS, partial(backlog.add, command, deadline_s))
         return promise
 
-    async def _write(self, command: Any, deadline_s: float) -> Any:
-        while True:
-            try:
-                return await self._send(command, deadline_s)
-            except _NO_EFFECT:
-                await self._wait_before_retry(deadline_s, command.size_bytes)
+    def _has_room(self) -> bool:
+        """Return False if the leader already has this member's window of writes to execute."""
+        pipeline = self._leadership.primary_pipeline
+        if pipeline is None:
+            return self.forwarder.has_room(self._raft.leader_id)
+        # The other members fill at most their own windows, so one window is left for this member.
+        queue, limits, members = pipeline.queue, self._limits, len(self._raft.peer_ids) + 1
+        return (
+            len(queue.waiting) < members * limits.write_window_commands
+            and queue.size_bytes < members * limits.write_window_bytes
+        )
 
     def _send(self, command: Any, deadline_s: float) -> Promise[Any]:
         """Pass ``command`` to the current leader once."""

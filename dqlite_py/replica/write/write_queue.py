@@ -93,21 +93,21 @@ class WriteQueue:
     def expire(self) -> None:
         """Fail the commands whose deadline has passed with RequestTimeout. They never ran."""
         now_s = self._clock.now_s()
-        while self.waiting and self.waiting[0].deadline_s < now_s:
-            request = self.waiting.popleft()
-            self.size_bytes -= request.size_bytes
-            fail_promise(request.promise, RequestTimeout())
+        self._fail_where(lambda request: request.deadline_s < now_s, RequestTimeout)
 
     def refuse_busy(self) -> None:
         """Fail the commands whose busy timeout has passed with SQLITE_BUSY. They never ran."""
         now_s = self._clock.now_s()
-        for _ in range(len(self.waiting)):
-            request = self.waiting.popleft()
-            if request.busy_deadline_s <= now_s:
-                self.size_bytes -= request.size_bytes
-                fail_promise(request.promise, database_locked_error())
-            else:
-                self.waiting.append(request)
+        self._fail_where(lambda request: request.busy_deadline_s <= now_s, database_locked_error)
+
+    def _fail_where(self, is_overdue: Callable[[WriteRequest], bool], error: Callable[[], Exception]) -> None:
+        overdue = [request for request in self.waiting if is_overdue(request)]
+        if not overdue:
+            return
+        self.waiting = deque(request for request in self.waiting if not is_overdue(request))
+        self.size_bytes -= sum(request.size_bytes for request in overdue)
+        for request in overdue:
+            fail_promise(request.promise, error())
 
     def take_batch(self, max_commands: int) -> list[WriteRequest]:
         """Remove and return the next batch of queued write commands.
