@@ -210,8 +210,7 @@ class JsonGateway:
     ) -> None:
         """Run a unary or server-streaming call, whose only request is the HTTP body."""
         try:
-            text = decode_utf8(await request.read(JSON_SIZE_FACTOR * self._max_message_bytes))
-            message = await self._offloader.run(len(text), from_json, text, route.request_type)
+            message = await self._read_message(route, request)
         except MalformedJson as error:
             raise GrpcError(Code.INVALID_ARGUMENT, error.reason) from None
         except BodyTooLarge as error:
@@ -228,6 +227,10 @@ class JsonGateway:
                 route, call, message, responder.make_sender(route, self._dispatcher.messages_sent)
             )
             await responder.start_stream()  # in case it had no message
+
+    async def _read_message(self, route: Route, request: WebRequest) -> Any:
+        async with request.receive(JSON_SIZE_FACTOR * self._max_message_bytes) as body:
+            return await self._offloader.run(len(body), from_json, decode_utf8(body), route.request_type)
 
     async def _call_bidi(
         self, route: Route, call: CallContext, request: WebRequest, responder: _GatewayResponder

@@ -61,9 +61,7 @@ class ClientPortServer:
         )
         methods = {path.encode(): route for path, route in routes.items()}
         memory_bytes = memory_limit_bytes()
-        share_bytes = max(memory_bytes // 16, 4 * limits.max_message_bytes)
-        budget = RequestMemoryBudget(min(limits.max_incomplete_request_bytes, share_bytes))
-        service = GrpcService(methods, dispatcher, limits, budget)
+        service = GrpcService(methods, dispatcher, limits, request_memory_budget(limits, memory_bytes))
         settings = settings or ServingConfig()
         h2 = H2Limits(
             max_concurrent_streams=settings.max_concurrent_streams, min_ping_interval_s=settings.ping_min_interval_s
@@ -116,6 +114,17 @@ class ClientPortServer:
     async def stop(self, grace_s: float) -> None:
         """Accept no new calls, let running ones finish for ``grace_s``, then cancel them."""
         await self._port.stop(grace_s)
+
+
+def request_memory_budget(limits: GrpcLimits, memory_bytes: int) -> RequestMemoryBudget:
+    """Return the budget for incomplete requests of a process that may use ``memory_bytes``.
+
+    It is at most a quarter of the memory, and tenants get a quarter of the budget. Both have room
+    for a few requests of the largest size.
+    """
+    size_bytes = min(limits.max_incomplete_request_bytes, memory_bytes // 4)
+    least_bytes = 4 * limits.max_message_bytes
+    return RequestMemoryBudget(max(size_bytes, least_bytes), max(size_bytes // 4, least_bytes))
 
 
 def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:

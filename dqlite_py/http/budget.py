@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from dqlite_py.http.admission import RequestAdmission, Ticket
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 
 UNCHARGED_UNREAD_BYTES: Final = 16 << 10  # the size limit of an HTTP/1.1 header
+ADMISSION_DIVISOR: Final = 8  # the rest of the budget is for the first bytes of the requests that wait
 
 
 class BudgetHolder(Protocol):
@@ -20,17 +22,42 @@ class BudgetHolder(Protocol):
 class RequestMemoryBudget:
     """Limits the total memory of partly received requests across all connections.
 
-    When the budget is used up, the oldest incomplete request is evicted (failed), so a client that
-    never finishes its requests cannot block other clients. Requests of tenants (SQL clients) are
-    evicted first.
+    Large requests wait for admission, which normally keeps most of the budget free. It is used up
+    only if requests stall, if a client ignores flow control, or if very many connections send at
+    once. The oldest incomplete request is then evicted (failed), so a client that never finishes
+    its requests cannot block other clients.
+
+    Requests of tenants (SQL clients) wait in a queue of their own, can use at most ``tenant_bytes``,
+    and are evicted first.
     """
 
-    __slots__ = ("_holders", "_tenant_holders", "available_bytes")
+    __slots__ = (
+        "_admission",
+        "_holders",
+        "_tenant_admission",
+        "_tenant_available_bytes",
+        "_tenant_holders",
+        "available_bytes",
+    )
 
-    def __init__(self, size_bytes: int) -> None:
+    def __init__(self, size_bytes: int, tenant_bytes: int | None = None) -> None:
         self.available_bytes = size_bytes  # can be reserved without evicting a request
+        self._tenant_available_bytes = tenant_bytes or size_bytes
         self._holders: dict[BudgetHolder, None] = {}  # oldest first
         self._tenant_holders: dict[BudgetHolder, None] = {}
+        self._admission = RequestAdmission(size_bytes // ADMISSION_DIVISOR)
+        self._tenant_admission = RequestAdmission(self._tenant_available_bytes // ADMISSION_DIVISOR)
+
+    def request_admission(self, client: ClientState, size_bytes: int, on_admitted: Callable[[], None]) -> Ticket:
+        """Ask to receive a large request of ``client``; see ``RequestAdmission.request``."""
+        return self._admission_of(client).request(client, size_bytes, on_admitted)
+
+    def hold(self, client: ClientState, size_bytes: int) -> Callable[[], None]:
+        """Count a complete request of ``client`` that has to wait; see ``RequestAdmission.hold``."""
+        return self._admission_of(client).hold(client, size_bytes)
+
+    def _admission_of(self, client: ClientState) -> RequestAdmission:
+        return self._admission if client.tenant is None else self._tenant_admission
 
     def reserve(self, size_bytes: int, holder: BudgetHolder) -> bool:
         """Reserve ``size_bytes`` of the memory budget for the incomplete request ``holder``.
@@ -39,20 +66,31 @@ class RequestMemoryBudget:
         bytes. Returns False if ``holder`` itself would be the next request to fail. Nothing is
         reserved then, and the caller must still release what ``holder`` reserved earlier.
         """
-        while size_bytes > self.available_bytes:
-            has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
-            oldest = next(iter(self._tenant_holders if has_other_tenants else self._holders), holder)
-            if oldest is holder:
-                return False
-            oldest.evict()
-            self.remove_holder(oldest)
-        self.available_bytes -= size_bytes
-        if size_bytes > 0 and holder not in self._holders:
+        is_new = size_bytes > 0 and holder not in self._holders
+        if is_new:
             self._holders[holder] = None
             client = CURRENT_CLIENT.get()
             if isinstance(client, ClientState) and client.tenant is not None:
                 self._tenant_holders[holder] = None
+        is_tenant = holder in self._tenant_holders
+        while size_bytes > self.available_bytes or (is_tenant and size_bytes > self._tenant_available_bytes):
+            oldest = next(iter(self._tenant_holders or self._holders), holder)
+            if oldest is holder:
+                if is_new:
+                    self.remove_holder(holder)
+                return False
+            oldest.evict()
+            self.remove_holder(oldest)
+        self.available_bytes -= size_bytes
+        if is_tenant:
+            self._tenant_available_bytes -= size_bytes
         return True
+
+    def evict_last(self, holder: BudgetHolder) -> None:
+        """Treat ``holder`` as the newest request, because the server itself has kept it waiting."""
+        for holders in (self._holders, self._tenant_holders):
+            if holder in holders:
+                holders[holder] = holders.pop(holder)
 
     def remove_holder(self, holder: BudgetHolder) -> None:
         """Stop tracking ``holder``, which has released all of its bytes."""

@@ -417,6 +417,7 @@ class _Http1Adapter:
         self.protocol.budget = config.grpc.budget
         self.protocol.tenant_paths = config.tenant_paths
         client = self.protocol.client
+        client.hold_memory = config.grpc.budget.hold
         client.on_tenant = partial(port.connections.assign_tenant, self, client)
 
     @property

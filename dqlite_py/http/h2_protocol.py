@@ -89,6 +89,7 @@ class H2Protocol(asyncio.Protocol):
         self._connections = connections
         self.owner = owner
         self.client = ClientState()
+        self.client.hold_memory = config.grpc.budget.hold
         self._tenant_share = connections.tenant_share
         self._slice_bytes = SLICE_BYTES
         self.loop = asyncio.get_running_loop()
@@ -225,6 +226,8 @@ class H2Protocol(asyncio.Protocol):
         more = at < len(data) and self._transport is not None and not connection.is_closed
         self._unread, self._unread_at = (data, at) if more else (b"", 0)
         self._is_processing = False
+        if self.client.is_congested and not (connection.has_small_windows or connection.is_closed):
+            connection.set_small_windows(small=True)
         if connection.has_deferred_ping and self._deferred_ping_timer is None and self._transport is not None:
             self._deferred_ping_timer = self.loop.call_later(DEFERRED_PING_S, self._acknowledge_deferred_ping)
         if self._sender.encoded_bytes or self._needs_flush:
@@ -324,6 +327,9 @@ class H2Protocol(asyncio.Protocol):
         timeouts, connection, transport = self._config.timeouts, self.connection, self._transport
         if transport is None or (self._lingering is not None and not transport.is_closing()):
             return
+        if connection.has_small_windows and not (self.client.is_congested or connection.is_closed):
+            connection.set_small_windows(small=False)  # here, so that it happens at most once a second
+            self.schedule_flush()
         since_s = connection.incomplete_since_s
         if transport.is_closing():
             self._check_close_timeout(transport, now_s)

@@ -12,6 +12,7 @@ from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.sender import H2Stream
+from dqlite_py.http.h2.settings import SMALL_WINDOW_BYTES
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import (
     NO_PROXY_BUFFERING_HEADER,
@@ -71,6 +72,7 @@ class H2WebCall:
         self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
         self._unread = UnreadInputReservation(budget, self._drop_for_unread_input)
         self._client_done = False
+        self._has_restored_window = False
         self._body_waiter: asyncio.Future[None] | None = None
         self._drain_waiter: asyncio.Future[None] | None = None
         self._started = False
@@ -238,9 +240,22 @@ class H2WebCall:
                 yield self._take_buffer()
             if self._client_done:
                 return
+            self._restore_window()
             self._body_waiter = self._host.loop.create_future()
             await self._body_timeout.wait(self._body_waiter)
             self._body_waiter = None
+
+    def _restore_window(self) -> None:
+        """Let a large body that the handler is reading arrive at full speed, although its client is congested."""
+        connection, stream = self._host.connection, self._stream
+        if (
+            connection.has_small_windows
+            and stream.received_bytes > SMALL_WINDOW_BYTES
+            and not self._has_restored_window
+        ):
+            self._has_restored_window = True
+            connection.restore_window(stream)
+            self._host.schedule_flush()
 
 
 def _request(

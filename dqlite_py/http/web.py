@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
+from dqlite_py.http.admission import Ticket
 from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.h2.settings import SMALL_WINDOW_BYTES
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 
 T = TypeVar("T")
 
@@ -99,21 +103,44 @@ class WebRequest:
     async def read(self, max_bytes: int) -> bytes:
         """Return the complete body; raise BodyTooLarge if it exceeds ``max_bytes``.
 
-        Raises BodyReadError (503) if the memory budget for incomplete requests is used up.
+        A large body waits until the server has memory for it. Raises BodyReadError (503) if it is
+        evicted from the memory budget for incomplete requests.
         """
+        if self.inline_body is not None and len(self.inline_body) <= max_bytes:
+            return self.inline_body
+        async with self.receive(max_bytes) as body:
+            return body
+
+    @asynccontextmanager
+    async def receive(self, max_bytes: int) -> AsyncIterator[bytes]:
+        """Yield the body like ``read``, and let other large requests wait for it until the block ends."""
         if self.inline_body is not None:
             if len(self.inline_body) > max_bytes:
                 raise BodyTooLarge(max_bytes)
-            return self.inline_body
-        body = bytearray()
+            yield self.inline_body
+            return
         reservation = _BodyReservation(self.budget)
         try:
+            yield await self._read_chunks(max_bytes, reservation)
+        finally:
+            reservation.release_ticket()
+
+    async def _read_chunks(self, max_bytes: int, reservation: _BodyReservation) -> bytes:
+        body = bytearray()
+        length = self.headers.get("content-length", "")
+        expected_bytes = min(int(length), max_bytes) if length.isdecimal() and len(length) < 20 else None
+        try:
             async with asyncio.timeout(None) as reservation.timeout:
+                if expected_bytes is not None and expected_bytes > SMALL_WINDOW_BYTES:
+                    await reservation.wait_for_admission(expected_bytes)
                 async for chunk in self.chunks:
                     if len(body) + len(chunk) > max_bytes:
                         raise BodyTooLarge(max_bytes)
                     reservation.reserve(len(chunk))
                     body += chunk
+                    if expected_bytes is None and len(body) > SMALL_WINDOW_BYTES:
+                        expected_bytes = max_bytes
+                        await reservation.wait_for_admission(max_bytes)
         except TimeoutError:
             if reservation.timeout.expired():
                 raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE) from None
@@ -138,6 +165,19 @@ class _BodyReservation:
         self._budget = budget
         self._held_bytes = 0
         self._is_evicted = False  # more of the body can arrive before the timeout fires
+        self._ticket: Ticket | None = None
+
+    async def wait_for_admission(self, size_bytes: int) -> None:
+        client = CURRENT_CLIENT.get()
+        if self._budget is not None and isinstance(client, ClientState):
+            admitted = asyncio.Event()
+            self._ticket = self._budget.request_admission(client, size_bytes, admitted.set)
+            await admitted.wait()
+            self._budget.evict_last(self)
+
+    def release_ticket(self) -> None:
+        if self._ticket is not None:
+            self._ticket.release()
 
     def reserve(self, size_bytes: int) -> None:
         if self._budget is None:

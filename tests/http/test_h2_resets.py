@@ -75,13 +75,60 @@ def test_resets_at_a_known_deadline_are_not_rapid_resets() -> None:
     serving(scene, *Echo().methods)
 
 
-def test_a_second_reset_of_an_expired_stream_counts() -> None:
+def test_resets_of_an_ended_stream_count_once_they_outnumber_the_streams() -> None:
     talk = H2Harness()
-    talk.send(h2.headers(1, end_stream=True))
-    talk.connection.expect_reset(talk.stream(1))
-    talk.respond(1)
-    talk.send(h2.rst_stream(1))
-    talk.assert_connection_error(h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk.send(h2.headers(2**30 + 1, end_stream=True))  # skipped ids earn nothing
+    talk.respond(2**30 + 1)
+    talk.send(h2.rst_stream(2**30 + 1))
+    repeats = h2.rst_stream(2**30 + 1) * (LIMITS.empty_frame_rate.burst + 1)
+    talk.assert_connection_error(repeats, code=h2.ENHANCE_YOUR_CALM)
+
+
+def test_resets_that_cross_the_responses_are_free() -> None:
+    talk = H2Harness()
+    numbers = ids(2 * LIMITS.empty_frame_rate.burst)
+    for number in numbers:
+        talk.send(h2.headers(number, end_stream=True))
+        talk.respond(number)
+    talk.send(resets(numbers))
+    assert not talk.connection.is_throttled(talk.now_s)
+
+
+def test_a_stream_that_is_cancelled_after_its_response_is_free() -> None:
+    """etcd's Go client does this for each ``KeepAliveOnce``."""
+
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect()
+        for _ in range(COUNT):
+            response = await peer.call("/t.T/Bidi", h2.message(b"renew"), end=False)
+            assert response.messages == [(0, b"renew")]
+            peer.transport.receive(h2.rst_stream(peer.number(response)))
+        assert not peer.transport.protocol.is_throttled
+        assert peer.goaways == []
+
+    serving(scene, *Echo().methods)
+
+
+def test_a_call_with_a_short_deadline_may_be_reset_before_the_server_has_read_its_request() -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect()
+        fields = h2.block(h2.request_fields(b"/t.T/Waits", (b"grpc-timeout", b"20m")))
+        for number in ids(COUNT):
+            peer.transport.receive(h2.headers(number, fields) + h2.rst_stream(number))
+        assert not peer.transport.protocol.is_throttled
+
+    serving(scene, *Echo().methods)
+
+
+@pytest.mark.parametrize("without_request", [False, True])
+def test_cancelled_requests_throttle_the_peer_but_never_disconnect_it(without_request: bool) -> None:
+    talk = H2Harness()
+    for number in ids(3 * LIMITS.cancel_rate.burst):
+        has_request = not without_request or number % 4 == 1  # a cancellation can overtake its request
+        talk.send(h2.headers(number, end_stream=has_request) + h2.rst_stream(number))
+    assert talk.connection.is_throttled(talk.now_s)
+    assert not talk.connection.is_throttled(talk.now_s + 0.1)
+    talk.assert_alive()
 
 
 def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:

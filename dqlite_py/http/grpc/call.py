@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from dqlite_py.http.admission import Ticket
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.messages import (
     MESSAGE_PREFIX,
@@ -31,6 +32,7 @@ from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.sender import H2Stream
+from dqlite_py.http.h2.settings import SMALL_WINDOW_BYTES
 from dqlite_py.http.task_owner import TaskOrPromise, TaskOwner
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.loop.promise import Promise
@@ -189,6 +191,8 @@ class GrpcCall(ABC):
         "_service",
         "_started_s",
         "_stream",
+        "_ticket",
+        "_withheld_window_bytes",
         "_work",
         "ended",
     )
@@ -205,6 +209,9 @@ class GrpcCall(ABC):
         self._assembler: MessageAssembler | None = None  # for a request that spans frames
         self._request: bytes | None = None  # complete, but END_STREAM has not arrived
         self._budgeted_bytes = 0
+        self._ticket: Ticket | None = None  # of the incomplete message, if it is large
+        # Received, but not yet returned to the window. Negative while an admitted message arrives.
+        self._withheld_window_bytes = 0
         self._work: TaskOrPromise | None = None  # the running handler
         # Set while the handler waits to send.
         self._drain_waiter: asyncio.Future[None] | None = None
@@ -215,6 +222,7 @@ class GrpcCall(ABC):
         self._deadline: asyncio.TimerHandle | None = None
         if head.context.time_to_deadline_s is not None:
             self._deadline = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
+            stream.timeout_s = head.context.time_to_deadline_s
 
     @property
     def path(self) -> str:
@@ -259,10 +267,37 @@ class GrpcCall(ABC):
             max_bytes = self._service.limits.max_message_bytes
             assembler = self._assembler = MessageAssembler(max_bytes, gzip=self._head.gzip)
         try:
-            return assembler.feed(data)
+            messages = assembler.feed(data)
         except GrpcError as rpc_error:
             self.fail(rpc_error)
             return None
+        self._withheld_window_bytes += len(data)
+        if messages and self._ticket is not None:
+            self._ticket.release()
+            self._ticket = None
+        return messages
+
+    def _open_window(self) -> None:
+        """Let the client send more. The rest of a large message must wait for admission."""
+        assert self._assembler is not None
+        message_bytes = self._assembler.message_bytes
+        if message_bytes <= SMALL_WINDOW_BYTES:
+            self._extend_window(0)
+        elif self._ticket is None:
+            self._ticket = self._service.budget.request_admission(self._host.client, message_bytes, self._on_admitted)
+
+    def _on_admitted(self) -> None:
+        assert self._assembler is not None
+        self._service.budget.evict_last(self)
+        self._extend_window(self._assembler.message_bytes - self._assembler.buffered_bytes)
+
+    def _extend_window(self, expected_bytes: int) -> None:
+        """Return the received bytes to the stream's window, and ``expected_bytes`` more in advance."""
+        size_bytes = self._withheld_window_bytes + expected_bytes
+        if size_bytes > 0:
+            self._withheld_window_bytes -= size_bytes
+            self._host.connection.acknowledge_data(self._stream, size_bytes)
+            self._host.schedule_flush()
 
     def _reserve_budget(self, waiting_bytes: int) -> bool:
         """Reserve memory for the call's buffered request bytes from the server-wide budget.
@@ -346,7 +381,6 @@ class GrpcCall(ABC):
         self._send_status(rpc_error.code, rpc_error.text)
 
     def _on_deadline(self) -> None:
-        self._host.connection.expect_reset(self._stream)
         self.fail(GrpcError(Code.DEADLINE_EXCEEDED, DEADLINE_EXCEEDED_MESSAGE))
 
     def _cancel(self) -> None:
@@ -469,6 +503,8 @@ class GrpcCall(ABC):
         self.ended = True
         if self._deadline is not None:
             self._deadline.cancel()
+        if self._ticket is not None:
+            self._ticket.release()
         service = self._service
         if self._budgeted_bytes:
             service.budget.reserve(-self._budgeted_bytes, self)
@@ -531,8 +567,7 @@ class SingleRequestCall(GrpcCall):
             self._request = message
         if not ended:
             if self._reserve_budget(len(self._request or b"")):
-                self._host.connection.acknowledge_data(self._stream, len(data))
-                self._host.schedule_flush()
+                self._open_window()
         elif self._request is None or self._partial_bytes:
             self.fail(MISSING_REQUEST_ERROR)
         else:
@@ -635,13 +670,12 @@ class BidiCall(GrpcCall):
     first request message arrives, so that unused streams cost little.
     """
 
-    __slots__ = ("_client_done", "_message_waiter", "_queue", "_queued_bytes", "_withheld_window_bytes", "started")
+    __slots__ = ("_client_done", "_message_waiter", "_queue", "_queued_bytes", "started")
 
     def __init__(self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> None:
         super().__init__(host, service, stream, head)
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._withheld_window_bytes = 0  # received, but not yet returned to the window
         self._client_done = False
         self._message_waiter: asyncio.Future[None] | None = None
         few = len(host.connection.streams) <= MAX_EAGERLY_STARTED_STREAMS
@@ -662,8 +696,7 @@ class BidiCall(GrpcCall):
             self._queue.clear()
             return
         self._client_done = ended
-        self._withheld_window_bytes += len(data)
-        self._open_window()
+        self._open_window_unless_queue_is_full()
         if not self.started and (self._queue or ended):
             self.started = True
             self._start(self._requests())
@@ -679,7 +712,7 @@ class BidiCall(GrpcCall):
                 self._queued_bytes -= len(message) + MESSAGE_OVERHEAD_BYTES
                 if not self.ended:
                     self._reserve_budget(self._queued_bytes)
-                self._open_window()
+                self._open_window_unless_queue_is_full()
                 self._service.observer.messages_received[self._method.path] += 1
                 yield self._decode(message)
             if self._client_done:
@@ -690,11 +723,9 @@ class BidiCall(GrpcCall):
             await self._message_waiter
             self._message_waiter = None
 
-    def _open_window(self) -> None:
-        if self._withheld_window_bytes and len(self._queue) < MAX_QUEUED_MESSAGES:
-            self._host.connection.acknowledge_data(self._stream, self._withheld_window_bytes)
-            self._withheld_window_bytes = 0
-            self._host.schedule_flush()
+    def _open_window_unless_queue_is_full(self) -> None:
+        if len(self._queue) < MAX_QUEUED_MESSAGES and not (self.ended or self._client_done):
+            self._open_window()
 
 
 CALL_CLASS_BY_KIND: dict[MethodKind, type[GrpcCall]] = {

@@ -56,6 +56,11 @@ class MessageAssembler:
         """The number of buffered bytes of the incomplete message."""
         return len(self._buffer)
 
+    @property
+    def message_bytes(self) -> int:
+        """The full size of the incomplete message; only that of its prefix until the prefix is complete."""
+        return self._needed_bytes
+
     def feed(self, data: bytes) -> list[bytes]:
         """Add received bytes to the buffer, and return the gRPC messages that are now complete."""
         if len(self._buffer) + len(data) < self._needed_bytes:

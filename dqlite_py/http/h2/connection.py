@@ -16,6 +16,7 @@ from dqlite_py.http.h2.framer import FrameParser
 from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
 from dqlite_py.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncoder, HeaderListTooLarge
 from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHead, RequestHeadParser
+from dqlite_py.http.h2.resets import ResetPolicy
 from dqlite_py.http.h2.sender import FrameSender, H2Stream
 from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES, FrameRateLimiter, H2Limits, LargeHeadersBudget, PingPolicy
 
@@ -83,7 +84,7 @@ class H2Connection:
         self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
         self._empty_frames = FrameRateLimiter(limits.empty_frame_rate, "empty frames", *shared)
-        self._resets = FrameRateLimiter(limits.reset_rate, "reset streams", *shared)
+        self._resets = ResetPolicy(limits, self._empty_frames, *shared)
         self._settings_frames = FrameRateLimiter(limits.settings_frame_rate, "SETTINGS frames", *shared)
         self._pings = PingPolicy(limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes)
         self.has_deferred_ping = False  # the owner must call ``acknowledge_deferred_ping`` soon
@@ -100,6 +101,8 @@ class H2Connection:
         self.is_closed = False
         self._window = max(limits.connection_window_bytes, frames.DEFAULT_WINDOW_BYTES)
         self._unacknowledged_bytes = 0
+        self.has_small_windows = False  # see ``set_small_windows``
+        self._stream_window_bytes = limits.stream_window_bytes  # as last announced
         self.last_received_s = now_s
         self.sender.send_control_frame(limits.encode_initial_settings())
 
@@ -136,14 +139,34 @@ class H2Connection:
         return self._refuse_after is not None
 
     def acknowledge_data(self, stream: H2Stream, size_bytes: int) -> None:
-        """Credit request bytes that the handler has consumed to the stream's flow-control window."""
+        """Credit request bytes to the stream's flow-control window, normally those that were consumed."""
         if stream.remote_ended or stream.id not in self.streams:
             return
         stream.unacknowledged_bytes += size_bytes
-        if stream.unacknowledged_bytes * 2 >= self._limits.stream_window_bytes:
+        if stream.unacknowledged_bytes * 2 >= self._stream_window_bytes:
             stream.receive_window += stream.unacknowledged_bytes
             self.sender.send_control_frame(frames.encode_window_update(stream.id, stream.unacknowledged_bytes))
             stream.unacknowledged_bytes = 0
+
+    def set_small_windows(self, *, small: bool) -> None:
+        """Shrink the receive windows of all streams, present and future, or restore them.
+
+        With small windows, the peer can send little more than ``acknowledge_data`` credits (RFC 9113
+        section 6.9.3). The connection's window cannot achieve that, because the peer chooses the
+        streams on which it spends it. The smaller size is not enforced, since data is in flight.
+        """
+        full_bytes = self._limits.stream_window_bytes
+        self.has_small_windows = small
+        self._stream_window_bytes = min(settings.SMALL_WINDOW_BYTES, full_bytes) if small else full_bytes
+        announcement = ((settings.INITIAL_WINDOW_SIZE, self._stream_window_bytes),)
+        self.sender.send_control_frame(frames.encode_settings(announcement))
+        for stream in self.streams.values():
+            if stream.unacknowledged_bytes:
+                self.acknowledge_data(stream, 0)
+
+    def restore_window(self, stream: H2Stream) -> None:
+        """Give one stream the window back that ``set_small_windows`` has taken from it."""
+        self.acknowledge_data(stream, self._limits.stream_window_bytes - self._stream_window_bytes)
 
     def send_headers(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
         """Send a header block that ``encoder`` produced. With ``end``, it ends the response."""
@@ -201,13 +224,6 @@ class H2Connection:
         stream.handler = None
         self._history.record_reset(stream.id)
         self.sender.send_control_frame(frames.encode_rst_stream(stream.id, code))
-
-    def expect_reset(self, stream: H2Stream) -> None:
-        """Record that the peer is likely to reset a stream whose deadline has passed.
-
-        That RST_STREAM frame then does not count against the rate limit on resets.
-        """
-        self._history.expect_reset(stream.id)
 
     def send_queued_data(self) -> None:
         """Send the queued response data that flow control and the transport's buffer now allow."""
@@ -403,21 +419,16 @@ class H2Connection:
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM of an idle stream")
         stream = self.streams.get(stream_id)
-        if self._history.was_reset(stream_id):  # clients do this when we end a stream early
-            self._empty_frames.charge(self.last_received_s)
-        elif not self._history.pop_expected_reset(stream_id) and not self._is_old(stream):
-            self._resets.charge(self.last_received_s)
+        self._resets.on_peer_reset(stream, self._opened_streams, self.last_received_s)
         if stream is not None:
             self.sender.discard_stream(stream)
             self.streams.pop(stream.id, None)
             self._handler.on_stream_reset(stream, code)
 
-    def _is_old(self, stream: H2Stream | None) -> bool:
-        """Return whether a stream is old enough that the peer may reset it without penalty.
-
-        Resets of young streams are rate-limited, to defend against the HTTP/2 rapid-reset attack.
-        """
-        return stream is not None and self.last_received_s - stream.started_s >= self._limits.free_reset_age_s
+    @property
+    def _opened_streams(self) -> int:
+        """The number of streams that the peer has opened since it connected."""
+        return (self.last_stream_id + 1) // 2 - self._history.skipped_count
 
     def on_settings(self, payload: bytes) -> None:
         """Apply the peer's settings and acknowledge them."""
@@ -497,7 +508,7 @@ class H2Connection:
         """
         if violation.stream_id > self.last_stream_id or not violation.stream_id & 1:
             raise H2ConnectionError(violation.code, f"on an idle stream: {violation.reason}")
-        self._resets.charge(self.last_received_s)
+        self._resets.on_wasted_stream(self._opened_streams, self.last_received_s)
         if self._history.was_reset(violation.stream_id):
             return
         stream = self.streams.get(violation.stream_id)
@@ -585,20 +596,20 @@ class H2Connection:
 class ClosedStreamHistory:
     """Remembers why recent HTTP/2 streams are not open, to handle late frames for them.
 
-    It records the streams that this side reset, the streams whose deadline has passed, and the
-    stream ids that the peer skipped.
+    It records the streams that this side reset, and the stream ids that the peer skipped.
     """
 
-    __slots__ = ("_expected_resets", "_gaps", "_resets")
+    __slots__ = ("_gaps", "_resets", "skipped_count")
 
     def __init__(self) -> None:
         self._resets: OrderedDict[int, None] = OrderedDict()
-        self._expected_resets: OrderedDict[int, None] = OrderedDict()
+        self.skipped_count = 0
         self._gaps: deque[tuple[int, int]] = deque(maxlen=MAX_REMEMBERED_ID_GAPS)
 
     def record_skipped(self, first_id: int, next_id: int) -> None:
         """Record that the peer skipped the stream ids from ``first_id`` up to ``next_id``."""
         self._gaps.append((first_id, next_id))
+        self.skipped_count += (next_id - first_id) // 2
 
     def was_skipped(self, stream_id: int) -> bool:
         """Return whether the peer used a higher stream id without ever using this one.
@@ -620,16 +631,3 @@ class ClosedStreamHistory:
         The peer's frames may still arrive for it.
         """
         return stream_id in self._resets
-
-    def expect_reset(self, stream_id: int) -> None:
-        """Record that the peer is expected to reset the stream, because its deadline has passed."""
-        self._expected_resets[stream_id] = None
-        if len(self._expected_resets) > MAX_REMEMBERED_RESETS:
-            self._expected_resets.popitem(last=False)
-
-    def pop_expected_reset(self, stream_id: int) -> bool:
-        """Return whether the peer was expected to reset this stream because its deadline passed.
-
-        The expectation is removed, so only one reset per stream is exempt from the rate limit.
-        """
-        return self._expected_resets.pop(stream_id, self) is None

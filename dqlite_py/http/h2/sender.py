@@ -28,6 +28,7 @@ class H2Stream:
 
     __slots__ = (
         "handler",
+        "has_response",
         "head",
         "id",
         "local_ended",
@@ -38,6 +39,7 @@ class H2Stream:
         "remote_ended",
         "send_window",
         "started_s",
+        "timeout_s",
         "unacknowledged_bytes",
     )
 
@@ -48,6 +50,8 @@ class H2Stream:
         # The ``StreamHandler`` of this request. It is cleared when the stream ends, because it
         # refers back to the stream and the cycle would keep both alive.
         self.handler: Any = None
+        self.timeout_s: float | None = None  # after which the handler ends the request anyway
+        self.has_response = False  # the response's headers are sent
         self.local_ended = False  # END_STREAM is sent or queued
         self.remote_ended = False  # END_STREAM has arrived
         self.received_bytes = 0  # of the body, without padding
@@ -141,6 +145,7 @@ class FrameSender:
 
     def send_headers(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
         """Send a header block, after any data that the stream has queued."""
+        stream.has_response = True
         if stream.queue:
             stream.enqueue(QueuedChunk(block, end=end, block=True))
             self.queued_bytes += len(block)

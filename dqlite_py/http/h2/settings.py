@@ -16,7 +16,9 @@ MAX_FRAME_SIZE = 0x5
 MAX_HEADER_LIST_SIZE = 0x6
 
 DEPLETION_THRESHOLD = 0.9  # of the burst; a peer with fewer tokens left is throttled
+MAX_THROTTLING_DEBT_S = 0.05
 SMALL_HEAD_BYTES = 2_048  # smaller heads are bounded by the limit on streams alone
+SMALL_WINDOW_BYTES = 4_096  # of a congested client's streams; requests of this size never wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,14 +45,12 @@ class H2Limits:
     max_large_heads_bytes: int = 4 * 1024 * 1024  # total for the open requests
     max_continuations: int = 16
     max_output_bytes: int = 128 * 1024  # of encoded frames; further data stays queued
-    # Rapid resets make the server work on more requests than the limit on streams allows. The reset
-    # of a stream that has been open for a second is free: at most 10,000 of those fit into a
-    # second, which costs no more than ordinary requests, and they occur when thousands of calls
-    # reach the same deadline.
-    reset_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=1_000, per_s=100.0))
+    # See ``ResetPolicy`` for these three.
+    reset_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=1_000, per_s=500.0))
+    cancel_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=10_000, per_s=2_000.0))
     free_reset_age_s: float = 1.0
     empty_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=10_000, per_s=2_000.0))
-    settings_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=50, per_s=1.0))
+    settings_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=200, per_s=10.0))
     min_ping_interval_s: float = 5.0  # as in etcd, clients that ping more often are disconnected
     min_idle_ping_interval_s: float = 7_200.0
     max_ping_strikes: int = 2
@@ -108,6 +108,11 @@ class FrameRateLimiter:
         self.tokens -= 1.0
         if self.tokens < self.depleted_below:
             self.check(now_s)
+
+    def charge_without_disconnecting(self, now_s: float) -> None:
+        """Take one token, but run up no debt: the peer is throttled only while it exceeds the rate."""
+        self.tokens = max(self.tokens, self.depleted_below - MAX_THROTTLING_DEBT_S * self._rate.per_s, 1.0)
+        self.charge(now_s)
 
     def check(self, now_s: float) -> None:
         """Refill the token bucket for the elapsed time, and enforce the rate limit.
