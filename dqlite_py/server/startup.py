@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from dqlite_py.backup import restore, rollback
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
+from dqlite_py.backup.side_effects import describe_restore
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.cluster import initial_state
 from dqlite_py.cluster import reset as resets
@@ -230,6 +231,10 @@ async def _first_start(
     restore.install_staged_databases(datadir, disk)
     if staged is not None and state.manifest.index:
         audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")
+        if staged.content_note:
+            log.info("cluster restored", extra={"detail": staged.content_note})
+        for paragraph in describe_restore(staged.external_access, None):
+            log.warning("cluster restored", extra={"reason": paragraph})
     _log_first_start(state)
     return state
 
