@@ -147,6 +147,7 @@ def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
         "archive_overdue": destination.archive_overdue,
         "archive_error": destination.archive_error or None,
         "retention_error": destination.retention_error or None,
+        "given_up": destination.given_up or None,
     }
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
+from dqlite_py.status.backup_settings import backup_setting_findings
 from dqlite_py.status.backups import backup_findings
 from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
 from dqlite_py.status.formatting import (
@@ -206,6 +207,7 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
         view = _filter_by_cluster(now, cluster_id)
         findings = _diagnose_one_cluster(_filter_by_cluster(before, cluster_id), view, now_s)
         result += (defer_without_quorum(view, finding) for finding in findings)
+        result += backup_setting_findings((_label(now, one), one.description) for one in view.reports)
     result += (_unreachable_finding(now, failure) for failure in now.unreachable)
     result += _certificates(now, now_s)
     result += backup_findings((_label(now, one), one.description) for one in now.reports)
