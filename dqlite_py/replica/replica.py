@@ -115,7 +115,10 @@ class Replica:
             if hosted.is_rolling_back:
                 await hosted.finish_rollback()
         await components.databases.close()
-        await components.env.log_worker.run(components.storage.close)
+        raft = components.raft
+        # The log has the committed entries only once a received snapshot is installed.
+        commit = raft.stable_commit if raft.log.snapshot is None else 0
+        await components.env.log_worker.run(lambda: components.storage.close(commit))
         components.env.log_worker.close()
         components.env.file_worker.close()
 
