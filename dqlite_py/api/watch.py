@@ -27,10 +27,11 @@ def routes(hub: WatchHub, make_authorizer: Callable[[CallContext], WatchAuthoriz
 
     async def watch(requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext) -> None:
         if make_authorizer is None:
-            await hub.watch(requests, send, allow_all_watches)
+            await hub.watch(requests, send, allow_all_watches, allow_lazy=call.accepts_lazy_message)
         else:
             authorizer = make_authorizer(call)
-            await hub.watch(_AuthorizedRequests(requests, authorizer), send, authorizer.denial_reason)
+            authorized = _AuthorizedRequests(requests, authorizer)
+            await hub.watch(authorized, send, authorizer.denial_reason, allow_lazy=call.accepts_lazy_message)
 
     return [make_route("/etcdserverpb.Watch/Watch", watch, Access.PUBLIC)]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, NamedTuple
 
-from dqlite_py.errors import Compacted, NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests
+from dqlite_py.errors import Compacted
 from dqlite_py.kv import bulk_encoding, store
 from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
 from dqlite_py.kv.range_encoding import (
@@ -16,6 +16,7 @@ from dqlite_py.kv.range_encoding import (
     encode_key_value,
     field_header,
 )
+from dqlite_py.kv.revision_scan import RETRIABLE_READ_ERRORS, RowSpan
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -27,10 +28,13 @@ FIRST_BULK_EVENTS = 64  # events in the first bulk query, before their size is k
 MAX_BULK_EVENTS = 256
 ASSUMED_EVENT_BYTES = 1024  # size estimate for the first bulk query
 
-# Errors after which a retry may succeed: the database is being rolled back, is being replaced by a
-# snapshot that the state machine has not seen yet, is waiting for a repair, or is overloaded.
-TRANSIENT_READ_ERRORS = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests)
-READ_RETRY_DELAY_S = 0.01
+# A revision with more events or bytes is never read at once; see ``large_revision``.
+MAX_REVISION_EVENTS = 4096
+MAX_REVISION_BYTES = 4 * 1024 * 1024
+MAX_INLINE_ROWS = 4 * MAX_REVISION_EVENTS  # that a catch-up read on the event loop may examine
+
+# Compacted is transient while a snapshot is installed that the state machine has not seen yet.
+TRANSIENT_READ_ERRORS = (Compacted, *RETRIABLE_READ_ERRORS)
 
 _COLUMNS = "SELECT id, key, create_revision, version, lease, value FROM revisions"
 _ALL = f"{_COLUMNS} WHERE id>=? AND id<? ORDER BY id"
@@ -40,6 +44,8 @@ _BETWEEN = f"{_COLUMNS} WHERE id>=? AND id<? AND +key>=? AND +key<? ORDER BY id"
 _FROM = f"{_COLUMNS} WHERE id>=? AND id<? AND +key>=? ORDER BY id"
 _PREVIOUS = f"{_COLUMNS} WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"
 _ONE_ROW = f"{_COLUMNS} WHERE id=?"
+_NTH_ROW = "SELECT 1 FROM revisions WHERE id>=? AND id<? ORDER BY id LIMIT 1 OFFSET ?"
+_KEY_BOUNDS = "SELECT MIN(+key), MAX(+key) FROM revisions WHERE id>=? AND id<?"
 # A value of this size is about to spill into overflow pages, which ``length`` does not read.
 LARGE_VALUE_BYTES = 4000
 _ALL_WITHOUT_LARGE_VALUES = (
@@ -108,13 +114,51 @@ class HistoryReader:
         the revision.
         """
         start, end = first << MAIN_REVISION_SHIFT, (last + 1) << MAIN_REVISION_SHIFT
-        if not range_end:
-            return map(_stored_event, session.execute(_ONE_KEY, (key, start, end)))
-        if range_end != OPEN_RANGE_END:
-            return map(_stored_event, session.execute(_BETWEEN, (start, end, key, range_end)))
-        if key <= _FIRST_KEY:
-            return map(_stored_event, session.execute(_ALL, (start, end)))
-        return map(_stored_event, session.execute(_FROM, (start, end, key)))
+        return map(_stored_event, _select_rows(session, key, range_end, start, end))
+
+    def has_many_rows(self, session: SqlConnection, first: int, last: int) -> bool:
+        """Return whether the revisions ``first`` to ``last`` have too many changes for a read on the event loop."""
+        bindings = (first << MAIN_REVISION_SHIFT, (last + 1) << MAIN_REVISION_SHIFT, MAX_INLINE_ROWS)
+        return store.fetch_first_row(session, _NTH_ROW, bindings) is not None
+
+    def changed_key_bounds(self, session: SqlConnection, revision: int) -> tuple[bytes, bytes]:
+        """Return the lowest and the highest key that a revision has changed. Raises Compacted."""
+        self.oldest_complete_revision(session, revision)
+        bindings = (revision << MAIN_REVISION_SHIFT, (revision + 1) << MAIN_REVISION_SHIFT)
+        ((lowest, highest),) = session.execute(_KEY_BOUNDS, bindings)
+        return lowest, highest
+
+    def read_events_of_span(
+        self, watch_filter: WatchFilter, max_bytes: int, span: RowSpan, session: SqlConnection
+    ) -> EncodedHistoryRows:
+        """Serialize the first events among the history rows ``span`` as WatchResponse fields.
+
+        The result is smaller than ``max_bytes``, unless it is a single event.
+        """
+        fields: list[bytes] = []
+        events = size_bytes = 0
+        (next_id, end_id), (key, range_end, excluded_types, with_prev_kv) = span, watch_filter
+        while range_end and not (excluded_types or with_prev_kv) and next_id < end_id:
+            bulk = self.read_encoded_events(session, watch_filter, next_id, end_id, MAX_BULK_EVENTS)
+            if bulk is None or size_bytes + len(bulk.data) >= max_bytes:
+                break
+            fields.append(bulk.data)
+            events, size_bytes, next_id = events + bulk.row_count, size_bytes + len(bulk.data), bulk.next_id
+        if fields:
+            return EncodedHistoryRows(events, b"".join(fields), next_id)
+        for row in _select_rows(session, key, range_end, next_id, end_id):
+            if (DELETE_EVENT if row[0] & TOMBSTONE_BIT else PUT_EVENT) not in excluded_types:
+                field = self._encode_row(session, row, with_prev_kv=with_prev_kv)
+                size_bytes += len(field)
+                if fields and size_bytes >= max_bytes:
+                    return EncodedHistoryRows(len(fields), b"".join(fields), row[0])
+                fields.append(field)
+        return EncodedHistoryRows(len(fields), b"".join(fields), end_id)
+
+    def _encode_row(self, session: SqlConnection, row: tuple[Any, ...], *, with_prev_kv: bool) -> bytes:
+        key, revision, created, kind, encoded = _stored_event(row)
+        previous = self.previous_key_value(session, key, revision) if with_prev_kv and created != revision else None
+        return _encode_event(kind, encoded, b"" if previous is None else encode_message_field(_PREV_KV_TAG, previous))
 
     def read_watched_events(
         self, session: SqlConnection, is_watched: Callable[[bytes], object], first: int, last: int
@@ -157,6 +201,19 @@ class HistoryReader:
         if row is None or row[0] & TOMBSTONE_BIT:
             return None
         return _stored_event(row).encoded_kv
+
+
+def _select_rows(
+    session: SqlConnection, key: bytes, range_end: bytes, first_id: int, end_id: int
+) -> Iterable[tuple[Any, ...]]:
+    """Lazily return the history rows of a key range from ``first_id`` up to, but not including, ``end_id``."""
+    if not range_end:
+        return session.execute(_ONE_KEY, (key, first_id, end_id))
+    if range_end != OPEN_RANGE_END:
+        return session.execute(_BETWEEN, (first_id, end_id, key, range_end))
+    if key <= _FIRST_KEY:
+        return session.execute(_ALL, (first_id, end_id))
+    return session.execute(_FROM, (first_id, end_id, key))
 
 
 def _stored_event(row: tuple[Any, ...]) -> StoredEvent:
@@ -219,10 +276,12 @@ class EventChunk(NamedTuple):
     """A batch of watch events: the events of one or more consecutive revisions.
 
     A revision is never split between batches. The next batch starts at ``next_revision``.
+    With ``is_next_large``, that revision is too large for a batch, and needs a ``LargeRevision``.
     """
 
     events: list[EncodedEvent]
     next_revision: int
+    is_next_large: bool = False
 
 
 def read_event_chunk(
@@ -238,8 +297,9 @@ def read_event_chunk(
     """Read about ``max_bytes`` of watch events from the key history.
 
     ``span`` is the first and the last revision to read. A revision is never split, so the result
-    can exceed ``max_bytes`` by one revision. Events at or below the revision ``prev_kv_floor`` do
-    not include the key's previous value. Raises Compacted if the first revision has been compacted.
+    can exceed ``max_bytes`` by one revision, but it ends before a large one. Events at or below the
+    revision ``prev_kv_floor`` do not include the key's previous value. Raises Compacted if the first
+    revision has been compacted.
 
     If given, the test ``is_watched`` selects the keys instead of the filter's range. The other keys
     count toward ``max_bytes`` without their values.
@@ -247,7 +307,7 @@ def read_event_chunk(
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
     changes: list[EncodedEvent] = []
-    revisions, size, current = 0, 0, 0
+    revisions = size = current = rows = earlier_events = earlier_size = 0
     # No variable may refer to the iterator: a traceback would keep its read transaction open.
     for key, revision, created, kind, encoded in (
         history.read_events(session, watch_filter.key, watch_filter.range_end, first, last)
@@ -258,7 +318,9 @@ def read_event_chunk(
             if revisions >= REVISIONS_PER_CHUNK or size >= max_bytes:
                 return EventChunk(changes, revision)
             revisions += 1
-            current = revision
+            current, rows, earlier_events, earlier_size = revision, 0, len(changes), size
+        elif (rows := rows + 1) >= MAX_REVISION_EVENTS or size - earlier_size > MAX_REVISION_BYTES:
+            return EventChunk(changes[:earlier_events], revision, is_next_large=True)
         if kind in watch_filter.excluded_types:
             continue
         if not encoded:
@@ -279,12 +341,13 @@ def read_event_chunk(
 class BulkEventChunk(NamedTuple):
     """The watch events of consecutive whole revisions, serialized as WatchResponse fields.
 
-    The next read starts at ``next_revision``.
+    ``next_revision`` and ``is_next_large`` are as in ``EventChunk``.
     """
 
     event_count: int
     data: bytes
     next_revision: int
+    is_next_large: bool = False
 
 
 def read_bulk_event_chunk(
@@ -304,10 +367,10 @@ def read_bulk_event_chunk(
     limit = min(FIRST_BULK_EVENTS, max_bytes // ASSUMED_EVENT_BYTES + 1)
     while next_id < end_id:
         encoded = history.read_encoded_events(session, watch_filter, next_id, end_id, limit)
-        if encoded is None:
+        if encoded is None or size > max_bytes + MAX_REVISION_BYTES:
             chunk = read_event_chunk(session, history, watch_filter, span, max_bytes, first)
             plain = [change.without_prev_kv for change in chunk.events]
-            return BulkEventChunk(len(plain), b"".join(plain), chunk.next_revision)
+            return BulkEventChunk(len(plain), b"".join(plain), chunk.next_revision, chunk.is_next_large)
         parts.append(encoded.data)
         events += encoded.row_count
         size += len(encoded.data)

@@ -12,10 +12,12 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from dqlite_py.errors import ServerStopped
 from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -24,7 +26,6 @@ from dqlite_py.seams import Random
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
     HEADER_TAG,
-    READ_RETRY_DELAY_S,
     TRANSIENT_READ_ERRORS,
     BulkEventChunk,
     EncodedEvent,
@@ -35,6 +36,7 @@ from dqlite_py.watch.history import (
     read_bulk_event_chunk,
     read_event_chunk,
 )
+from dqlite_py.watch.large_revision import LargeRevision
 from dqlite_py.watch.stream import (
     AuthorizeWatch,
     OutboxLimit,
@@ -49,6 +51,7 @@ T = TypeVar("T")
 
 MAX_INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
 MAX_INLINE_BACKLOG = 128  # fewer undelivered revisions than this are read there in several steps
+MIN_LARGE_CHUNK_BYTES = 32 * 1024  # read at a time from a large revision, however many streams there are
 PROGRESS_JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
 PROGRESS_SLOTS = 16  # slots per progress interval; the streams of one slot are notified together
 STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
@@ -147,11 +150,14 @@ class WatchHub:
         requests: AsyncIterator[rpc.WatchRequest],
         send: SendWatchResponses,
         authorize: AuthorizeWatch = allow_all_watches,
+        *,
+        allow_lazy: bool = False,
     ) -> None:
         """Serve one client's watch stream, and pass its serialized WatchResponses to ``send``.
 
         The callback ``send`` gets the responses in order, singly or as a list. It returns when the
-        transport has accepted them. A slow transport delays only its own stream.
+        transport has accepted them. A slow transport delays only its own stream. With
+        ``allow_lazy``, the response for a large revision may be a LazilyEncodedMessage.
 
         The callback ``authorize`` is called before a watcher is created. It refuses the watcher by
         returning a non-empty string, which the client gets as the cancel reason (etcd behaviour).
@@ -167,7 +173,7 @@ class WatchHub:
         slot = self._progress_slots[self._current_slot]
         slot[stream] = None
         try:
-            await stream.serve(requests, send)
+            await stream.serve(requests, send, allow_lazy=allow_lazy)
         finally:
             del self._streams[stream], slot[stream]
             self._update_outbox_limit()
@@ -249,7 +255,7 @@ class WatchHub:
             span = (first, last)
             return read_event_chunk(session, self._history, watch_filter, span, max_bytes, machine.compact_revision)
 
-        return await self._read(query, last - first)
+        return await self._read(query, first, last)
 
     async def read_bulk_events(
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
@@ -263,12 +269,35 @@ class WatchHub:
         def query(session: SqlConnection) -> BulkEventChunk:
             return read_bulk_event_chunk(session, self._history, watch_filter, (first, last), max_bytes)
 
-        return await self._read(query, last - first)
+        return await self._read(query, first, last)
 
-    async def _read(self, query: Callable[[SqlConnection], T], revisions: int) -> T:
-        if revisions < MAX_INLINE_REVISIONS:
+    async def _read(self, query: Callable[[SqlConnection], T], first: int, last: int) -> T:
+        has_many_rows = partial(self._history.has_many_rows, first=first, last=last)
+        if last - first < MAX_INLINE_REVISIONS and not self._replica.read_inline(has_many_rows):
             return self._replica.read_inline(query)
         return await self._replica.read(query)
+
+    def queue_large_revision(self, watcher: Watcher, revision: int, *, is_catching_up: bool) -> bool:
+        """Queue a placeholder for a watcher's events of a large revision; return whether it fits in the outbox."""
+        watch_filter = watcher.watch_filter
+        if is_catching_up and revision <= self.machine.compact_revision:
+            watch_filter = watch_filter._replace(with_prev_kv=False)
+        header = self.encoded_header(self.machine.revision if is_catching_up else revision)
+        placeholder = LargeRevision(
+            self._replica,
+            self._history,
+            watch_filter,
+            revision,
+            prefix=header + watcher.encoded_id,
+            chunk_bytes=max(MIN_LARGE_CHUNK_BYTES, min(CHUNK_BYTES, self.outbox_limit.limit_bytes) // 2),
+            fragment_bytes=watcher.fragment_bytes,
+            on_sent=partial(self._count_sent_events, watcher),
+        )
+        return watcher.stream.outbox.try_put([placeholder])
+
+    def _count_sent_events(self, watcher: Watcher, events: int) -> None:
+        watcher.is_idle = False
+        self.events_total += events
 
     def add_synced(self, watcher: Watcher) -> None:
         """Start delivering new revisions to ``watcher``, which must have caught up completely."""
@@ -334,6 +363,8 @@ class WatchHub:
         if chunk is not None:
             # The chunk was read completely, so it is valid even if it has been compacted since.
             self._dispatch_chunk(chunk)
+            if chunk.is_next_large:
+                await self._dispatch_large_revision(chunk.next_revision)
         elif first < self.machine.compact_revision:
             self._mark_all_unsynced(first, last)
         else:
@@ -372,6 +403,22 @@ class WatchHub:
             self._dispatch_revision(revision, changes[start:end])
             start = end
         self.delivered_revision = chunk.next_revision - 1
+
+    async def _dispatch_large_revision(self, revision: int) -> None:
+        """Queue a placeholder for each watcher that a large revision may concern.
+
+        After a failed read this does nothing, and the next chunk ends before the same revision.
+        """
+        try:
+            bounds = await self._replica.read(partial(self._history.changed_key_bounds, revision=revision))
+        except TRANSIENT_READ_ERRORS:
+            await asyncio.sleep(READ_RETRY_DELAY_S)
+            return
+        for watcher in self._index.watchers():
+            is_concerned = watcher.next_revision <= revision and watcher.may_watch_between(*bounds)
+            if is_concerned and not self.queue_large_revision(watcher, revision, is_catching_up=False):
+                self._mark_unsynced(watcher, revision)
+        self.delivered_revision = revision
 
     def _dispatch_revision(self, revision: int, changes: list[EncodedEvent]) -> None:
         hits: dict[WatcherGroup[Watcher], list[EncodedEvent]] = {}

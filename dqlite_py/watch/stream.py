@@ -7,26 +7,27 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Protocol
+from typing import Any, Protocol
 
+from dqlite_py.http.grpc.messages import LazilyEncodedMessage
 from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.kv.store import OPEN_RANGE_END
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
-    READ_RETRY_DELAY_S,
     TRANSIENT_READ_ERRORS,
     BulkEventChunk,
     EncodedEvent,
     EventChunk,
     WatchFilter,
 )
+from dqlite_py.watch.large_revision import FRAGMENT_FIELD, LargeRevision
 
 MAX_QUEUED_RESPONSES = 1024
 # Limit for responses sent together: one HTTP/2 frame, with gRPC prefixes.
 SEND_BATCH_BYTES = 12 * 1024
 WATCHER_OVERHEAD_BYTES = 1024  # estimated memory of a watcher without its keys
-_FRAGMENT = rpc.WatchResponse(fragment=True).SerializeToString()
 
 INVALID_WATCH_ID = -1
 COMPACTED_CANCEL_REASON = "etcdserver: mvcc: required revision has been compacted"
@@ -35,7 +36,7 @@ DUPLICATE_ID_CANCEL_REASON = "mvcc: duplicate watch ID provided on the WatchStre
 TOO_MANY_WATCHERS_CANCEL_REASON = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
 
 # Sends one serialized response, or a list of them.
-SendWatchResponses = Callable[[bytes | list[bytes]], Awaitable[None]]
+SendWatchResponses = Callable[[bytes | list[bytes] | LazilyEncodedMessage], Awaitable[None]]
 # Returns a cancel reason if the client may not create the watcher, otherwise "".
 AuthorizeWatch = Callable[[rpc.WatchCreateRequest], str]
 
@@ -68,7 +69,7 @@ class WatchOutbox:
 
     def __init__(self, limit: OutboxLimit) -> None:
         self._limit = limit
-        self._queue: deque[bytes] = deque()
+        self._queue: deque[Any] = deque()  # of bytes and LargeRevision
         self.queued_bytes = 0  # of the responses that the transport has not accepted yet
         self._full = False
         self._largest_rejected_bytes = 0  # since the outbox last had capacity
@@ -87,7 +88,7 @@ class WatchOutbox:
         """
         return not self._full
 
-    def try_put(self, responses: list[bytes]) -> bool:
+    def try_put(self, responses: Sequence[bytes | LargeRevision]) -> bool:
         """Queue all of ``responses`` and return True, or queue none if they do not fit."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
         if self._full or (self._queue and self.queued_bytes + size > self._limit.limit_bytes):
@@ -97,7 +98,7 @@ class WatchOutbox:
         self.put(responses, size)
         return True
 
-    def put(self, responses: list[bytes], size: int) -> None:
+    def put(self, responses: Sequence[bytes | LargeRevision], size: int) -> None:
         """Queue responses that total ``size`` bytes, even if that exceeds the limit."""
         queue = self._queue
         queue += responses
@@ -125,12 +126,14 @@ class WatchOutbox:
         """Wait until the watch stream's queue of unsent responses is no longer full."""
         await self._capacity.wait()
 
-    async def send_loop(self, send: SendWatchResponses, drained: Callable[[], None]) -> None:
+    async def send_loop(
+        self, send: SendWatchResponses, drained: Callable[[], None], *, allow_lazy: bool = False
+    ) -> None:
         """Send the watch stream's queued responses to the client in order, until cancelled.
 
         This must run in a task of its own. The callback ``drained`` is called whenever the queue
         was full and has capacity again. If ``fail`` is called with an error, this method raises
-        that error.
+        that error. ``allow_lazy`` says whether ``send`` accepts a LazilyEncodedMessage.
         """
         self._sending = asyncio.current_task()
         loop = asyncio.get_running_loop()
@@ -140,7 +143,10 @@ class WatchOutbox:
                 while queue:
                     # A response counts as queued until the transport has accepted it.
                     count, size = (1, len(queue[0])) if len(queue) == 1 else self._batch()
-                    await send(queue[0] if count == 1 else list(islice(queue, count)))
+                    if type(queue[0]) is LargeRevision:
+                        await queue[0].send(send, allow_lazy=allow_lazy)
+                    else:
+                        await send(queue[0] if count == 1 else list(islice(queue, count)))
                     for _ in range(count):
                         queue.popleft()
                     self.queued_bytes -= size
@@ -248,6 +254,11 @@ class Watcher:
         """The watched key, or the first key of the watched range."""
         return self.watch_filter.key
 
+    def may_watch_between(self, lowest: bytes, highest: bytes) -> bool:
+        """Return whether the watched range overlaps the keys from ``lowest`` to ``highest``, inclusive."""
+        key, end = self.key, self.range_end
+        return key <= highest and (key >= lowest or end == OPEN_RANGE_END or end > lowest)
+
     def select_events(self, changes: Sequence[EncodedEvent]) -> list[bytes] | None:
         """Return the serialized events from ``changes`` that pass this watcher's filter.
 
@@ -307,7 +318,7 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
     if size < max_bytes or len(events) < 2:
         return [prefix + b"".join(events)]
     parts: list[list[bytes]] = [[]]
-    empty = size = len(prefix) + len(_FRAGMENT)
+    empty = size = len(prefix) + len(FRAGMENT_FIELD)
     for event in events:
         if parts[-1] and size + len(event) >= max_bytes:
             parts.append([])
@@ -315,7 +326,7 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
         parts[-1].append(event)
         size += len(event)
     responses = [prefix + b"".join(part) for part in parts]
-    return [response + _FRAGMENT for response in responses[:-1]] + responses[-1:]
+    return [response + FRAGMENT_FIELD for response in responses[:-1]] + responses[-1:]
 
 
 class WatchHubInterface(Protocol):
@@ -342,6 +353,9 @@ class WatchHubInterface(Protocol):
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
     ) -> BulkEventChunk:
         """Read one chunk of watch events, serialized as one byte string of WatchResponse fields."""
+
+    def queue_large_revision(self, watcher: Watcher, revision: int, *, is_catching_up: bool) -> bool:
+        """Queue a placeholder for a watcher's events of a large revision; return whether it fits."""
 
     def add_synced(self, watcher: Watcher) -> None:
         """Start to deliver new revisions to a watcher that has caught up."""
@@ -375,14 +389,16 @@ class WatchStream:
         self._scheduled = False  # the stream is queued for, or being served by, a catch-up worker
 
     # --- client requests --------------------------------------------------------------------------
-    async def serve(self, requests: AsyncIterator[rpc.WatchRequest], send: SendWatchResponses) -> None:
+    async def serve(
+        self, requests: AsyncIterator[rpc.WatchRequest], send: SendWatchResponses, *, allow_lazy: bool
+    ) -> None:
         """Handle ``requests`` and send responses until cancelled or failed.
 
         The stream stays open after the client has finished sending requests.
         """
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self.outbox.send_loop(send, self._schedule))
+                group.create_task(self.outbox.send_loop(send, self._schedule, allow_lazy=allow_lazy))
                 async for request in requests:
                     await self.outbox.wait_for_capacity()
                     self._handle(request)
@@ -536,7 +552,7 @@ class WatchStream:
         # Read no more than the outbox can hold.
         max_bytes = min(CHUNK_BYTES, hub.outbox_limit.limit_bytes)
         try:
-            events, number, next_revision = await self._next_events(watcher, max_bytes)
+            events, number, next_revision, is_next_large = await self._next_events(watcher, max_bytes)
         except TRANSIENT_READ_ERRORS:
             if first >= hub.machine.compact_revision:
                 await asyncio.sleep(READ_RETRY_DELAY_S)
@@ -548,15 +564,18 @@ class WatchStream:
                 return
             watcher.is_idle = False
             hub.events_total += number
+        if is_next_large and hub.queue_large_revision(watcher, next_revision, is_catching_up=True):
+            next_revision += 1
         watcher.next_revision = next_revision
         # Move the watcher to the end, so that unsynced watchers are served round-robin.
         del self._unsynced[watcher]
         self._unsynced[watcher] = None
 
-    async def _next_events(self, watcher: Watcher, max_bytes: int) -> tuple[Sequence[bytes], int, int]:
+    async def _next_events(self, watcher: Watcher, max_bytes: int) -> tuple[Sequence[bytes], int, int, bool]:
         """Read the next chunk of past events for a lagging watcher.
 
-        Returns the serialized events, their number, and the revision at which the next read starts.
+        Returns the serialized events, their number, the revision at which the next read starts, and
+        whether that revision is too large to be read at once.
 
         The events are normally serialized together, as one byte string. They are serialized
         separately if the watcher is on a single key, or uses filters, previous values or fragments.
@@ -565,10 +584,10 @@ class WatchStream:
         is_special = watch_filter.excluded_types or watch_filter.with_prev_kv or watcher.fragment_bytes is not None
         if watch_filter.range_end and not is_special:
             bulk = await hub.read_bulk_events(watch_filter, first, hub.delivered_revision, max_bytes)
-            return [bulk.data], bulk.event_count, bulk.next_revision
+            return [bulk.data], bulk.event_count, bulk.next_revision, bulk.is_next_large
         chunk = await hub.read_events(watch_filter, first, hub.delivered_revision, max_bytes)
         events = [change.with_prev_kv or change.without_prev_kv for change in chunk.events]
-        return events, len(events), chunk.next_revision
+        return events, len(events), chunk.next_revision, chunk.is_next_large
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
         self._remove_watcher(watcher)

@@ -93,6 +93,9 @@ class FakeStore:
         for event in self.read_events(session, b"\x00", b"\x00", first, last):
             yield event if is_watched(event.key) else event._replace(encoded_kv=b"")
 
+    def has_many_rows(self, session: Any, first: int, last: int) -> bool:
+        return False
+
     def read_encoded_events(self, session: Any, *_: Any) -> None:
         """Return None, so that the caller uses ``changes``: this store has no SQLite."""
 

@@ -104,11 +104,11 @@ def test_skipping_unwatched_keys_leaves_the_other_events_unchanged() -> None:
     etcd.delete(b"a", b"d")
     session, span = etcd.replica.session, (2, etcd.machine.revision)
     all_keys = WatchFilter(b"\0", b"\0", with_prev_kv=True)
-    events, next_revision = read_event_chunk(session, history, all_keys, span, 1 << 30, 0)
+    events, next_revision, _ = read_event_chunk(session, history, all_keys, span, 1 << 30, 0)
     assert len(events) == 18
     for watched in (set(), {b"b"}, {b"a", b"c"}):
         chunk = read_event_chunk(session, history, all_keys, span, 1 << 30, 0, is_watched=watched.__contains__)
-        assert chunk == ([event for event in events if event.key in watched], next_revision)
+        assert chunk == ([event for event in events if event.key in watched], next_revision, False)
     first = read_event_chunk(session, history, all_keys, span, 1, 0, is_watched=bool)
-    assert first == (events[:3], 3)
+    assert first == (events[:3], 3, False)
     assert not session.txn_state(), "a read that ends early must close its cursor"
