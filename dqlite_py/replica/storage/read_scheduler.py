@@ -30,7 +30,7 @@ from dqlite_py.sqlite.readers import ReadCancellation
 
 T = TypeVar("T")
 
-MAX_WAITING_READS = 10_000  # in total; beyond it, the longest queue loses a read
+MAX_WAITING_READS = 65_536  # in total; beyond it, the longest queue loses a read
 MAX_READ_ATTEMPTS = 5  # of a read that keeps being interrupted
 LONG_READ_S = 0.025  # connections with slower reads leave one thread free for others
 MIN_READ_COST_S = 0.0001  # the fixed overhead that every read is charged
