@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from typing import Any
 
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.auth.state import ANONYMOUS_CALLER
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
+from dqlite_py.kv.deleted_values import LazyDeletionResponse
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.kv.service import KvService
 from dqlite_py.loop.promise import Promise
@@ -27,11 +29,17 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
         return headers.fill_when_done(service.put(request, call.caller))
 
-    def delete_range(request: rpc.DeleteRangeRequest, call: CallContext) -> Awaitable[rpc.DeleteRangeResponse]:
-        return headers.fill_when_done(service.delete_range(request, call.caller))
+    def delete_range(request: rpc.DeleteRangeRequest, call: CallContext) -> Awaitable[Any]:
+        work = service.delete_range(request, call.caller, allow_lazy=call.accepts_lazy_message)
+        return headers.fill_when_done(work) if isinstance(work, Promise) else finish_later(work)
 
-    def txn(request: rpc.TxnRequest, call: CallContext) -> Awaitable[rpc.TxnResponse]:
-        return headers.fill_when_done(service.txn(request, call.caller))
+    def txn(request: rpc.TxnRequest, call: CallContext) -> Awaitable[Any]:
+        work = service.txn(request, call.caller, allow_lazy=call.accepts_lazy_message)
+        return headers.fill_when_done(work) if isinstance(work, Promise) else finish_later(work)
+
+    async def finish_later(work: Awaitable[Any]) -> Any:
+        response = headers.fill(await work)
+        return response.serialize() if isinstance(response, LazyDeletionResponse) else response
 
     async def compact(request: rpc.CompactionRequest, call: CallContext) -> rpc.CompactionResponse:
         return headers.fill(await service.compact(request, call.caller or ANONYMOUS_CALLER))

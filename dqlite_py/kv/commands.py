@@ -10,7 +10,7 @@ can count them itself. Here only the leader executes, so the counts are replicat
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
@@ -79,6 +79,9 @@ _MAX_QUICK_TXN_OPS = 16
 _HAS_CALLER_FLAG = 0x80  # set in the first byte of a forwarded command
 # Auth revision, then the length of the user name that follows.
 _CALLER_HEADER = struct.Struct(">qI")
+# Precedes the forwarded request of a ``PrevKvCommand``. It is protobuf's field 2047, which
+# no request has, so a leader of version 0.3.0 ignores it and returns all previous values.
+_MAY_OMIT_PREV_KVS_FIELD = b"\xf8\x7f\x01"
 
 
 class ExpireTokensRequest(NamedTuple):
@@ -186,6 +189,38 @@ class KvCommand:
         self.is_maintenance_step = kind in _BACKGROUND_STEP_KINDS
         self.compare_and_put = update
 
+    @property
+    def may_run_long(self) -> bool:
+        """Whether the command can delete any number of keys, and may therefore take minutes."""
+        kind = self.kind
+        if kind is KvCommandKind.PUT or self.compare_and_put is not None:
+            return False
+        if kind is KvCommandKind.DELETE_RANGE or kind is KvCommandKind.TXN:
+            return any(deletion.range_end for deletion in deletions_in(self.request))
+        return kind is KvCommandKind.LEASE_REVOKE or kind is KvCommandKind.LEASE_EXPIRE
+
+
+class PrevKvCommand(KvCommand):
+    """A deletion or transaction whose response may lack the previous values of large deletions.
+
+    The member that submitted the command reads them from its own history; see ``deleted_values``.
+    """
+
+    __slots__ = ()
+
+
+def deletions_in(request: rpc.DeleteRangeRequest | rpc.TxnRequest) -> Iterator[rpc.DeleteRangeRequest]:
+    """Yield the deletions of a request, including those of both branches and of nested transactions."""
+    if isinstance(request, rpc.DeleteRangeRequest):
+        yield request
+        return
+    for operation in (*request.success, *request.failure):
+        kind = operation.WhichOneof("request")
+        if kind == "request_delete_range":
+            yield operation.request_delete_range
+        elif kind == "request_txn":
+            yield from deletions_in(operation.request_txn)
+
 
 def touches_few_rows(command: KvCommand) -> bool:
     """Return whether a write command touches only a few rows, and so executes quickly.
@@ -281,6 +316,8 @@ def encode_command(command: KvCommand) -> bytes:
     if command.is_leader_bound:
         raise errors.LeaderChanged
     message: bytes = command.request.SerializeToString()
+    if type(command) is PrevKvCommand:
+        message = _MAY_OMIT_PREV_KVS_FIELD + message
     if command.caller is None:
         return bytes((command.kind,)) + message
     name = command.caller.name.encode()
@@ -313,6 +350,8 @@ def decode_command(data: bytes) -> KvCommand:
 def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -> KvCommand:
     request: Any = _MESSAGE_TYPES[kind][0].FromString(message)
     update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
+    if update is None and kind is not KvCommandKind.PUT and message.startswith(_MAY_OMIT_PREV_KVS_FIELD):
+        return PrevKvCommand(kind, request, caller=caller)
     return KvCommand(kind, request, caller=caller, update=update)
 
 

@@ -190,6 +190,8 @@ class EtcdStateMachine:
             response = txn.execute_compare_and_put(command.compare_and_put, self._speculative_view(session), self._keys)
             if response is not None:
                 return response
+        if type(command) is commands.PrevKvCommand:
+            self._keys.prev_kvs_left_bytes = store.MAX_PREV_KVS_BYTES
         return self._execute[kind](session, request)
 
     def _should_expire(self, lease: int, guard: Callable[[], bool]) -> bool:

@@ -8,6 +8,7 @@ and after reading.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from dqlite_py.auth.state import SQL_KEY_PREFIX, AuthState, Caller
@@ -52,7 +53,7 @@ def authorize_command(state: AuthState, session: SqlConnection, command: KvComma
     kind, request, caller = command.kind, command.request, command.caller
     if kind in _UNCHECKED_KINDS or (kind in _MAINTENANCE_KINDS and caller is None):
         return
-    attached: LeaseKeysLookup = lambda lease: leases.keys_of_lease(session, lease)  # noqa: E731
+    attached: LeaseKeysLookup = partial(leases.iterate_keys_of_lease, session)
     match kind:
         case KvCommandKind.PUT:
             _authorize_put(state, caller, request, attached)
@@ -64,7 +65,8 @@ def authorize_command(state: AuthState, session: SqlConnection, command: KvComma
             state.require_user(caller)
         case KvCommandKind.LEASE_REVOKE:
             state.require_user(caller)
-            authorize_write_of_lease_keys(state, caller, attached(request.ID))
+            if not state.is_root_or_auth_disabled(caller):
+                authorize_write_of_lease_keys(state, caller, attached(request.ID))
         case _:
             state.require_root(caller)
 

@@ -14,10 +14,11 @@ from dqlite_py import errors
 from dqlite_py.auth.cache import build_store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.kv import commands, permissions, range_pins, ranges, txn, validation
+from dqlite_py.kv import commands, deleted_values, permissions, range_pins, ranges, txn, validation
 from dqlite_py.kv.commands import CompareAndPut, KvCommand, KvCommandKind, as_compare_and_put
 from dqlite_py.kv.committed_reader import CommittedReader, InlineReadUnavailable, PointReadBatcher
 from dqlite_py.kv.count_cache import KeyCountCache
+from dqlite_py.kv.deleted_values import DeletingRequest
 from dqlite_py.kv.hashkv import hash_at_compaction, hash_kv
 from dqlite_py.kv.machine import EtcdStateMachine, alarm_messages
 from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
@@ -34,6 +35,7 @@ T = TypeVar("T")
 
 DEFAULT_MAX_REQUEST_BYTES = 1536 * 1024
 DEFAULT_MAX_TXN_OPS = 128
+_LAG_POLL_S = 0.05
 _MAX_INLINE_OPS = 16  # point reads that may run on the event loop together
 
 
@@ -185,16 +187,24 @@ class KvService:
         return self._write(KvCommandKind.PUT, request, caller)
 
     def delete_range(
-        self, request: rpc_pb2.DeleteRangeRequest, caller: Caller | None = None
-    ) -> Awaitable[rpc_pb2.DeleteRangeResponse]:
-        """Delete a key range. The response means that the write is durable on a quorum."""
+        self, request: rpc_pb2.DeleteRangeRequest, caller: Caller | None = None, *, allow_lazy: bool = False
+    ) -> Awaitable[Any]:
+        """Delete a key range. The response means that the write is durable on a quorum.
+
+        With ``allow_lazy`` the result may be a LazyDeletionResponse instead of a DeleteRangeResponse.
+        """
         validation.validate_delete_range(request)
+        if request.prev_kv:
+            return self._write_with_prev_kv(KvCommandKind.DELETE_RANGE, request, caller, allow_lazy=allow_lazy)
         return self._write(KvCommandKind.DELETE_RANGE, request, caller)
 
-    def txn(self, request: rpc_pb2.TxnRequest, caller: Caller | None = None) -> Awaitable[rpc_pb2.TxnResponse]:
+    def txn(
+        self, request: rpc_pb2.TxnRequest, caller: Caller | None = None, *, allow_lazy: bool = False
+    ) -> Awaitable[Any]:
         """Run a transaction. One that contains only reads does not go through the Raft log.
 
-        Raises NoSpace if the quota is exceeded and the transaction contains a put.
+        With ``allow_lazy`` the result may be a LazyDeletionResponse instead of a TxnResponse. Raises
+        NoSpace if the quota is exceeded and the transaction contains a put.
         """
         update = as_compare_and_put(request)
         cost_bytes = txn_cost_bytes(request) if update is None else put_cost_bytes(update[1])
@@ -205,7 +215,24 @@ class KvService:
         validation.validate_txn(request, self._max_txn_ops)
         if validation.is_read_only(request):
             return self._read_only_txn(request, caller)
+        if any(deletion.prev_kv for deletion in commands.deletions_in(request)):
+            return self._write_with_prev_kv(KvCommandKind.TXN, request, caller, allow_lazy=allow_lazy)
         return self._write(KvCommandKind.TXN, request, caller)
+
+    async def _write_with_prev_kv(
+        self, kind: KvCommandKind, request: DeletingRequest, caller: Caller | None, *, allow_lazy: bool
+    ) -> Any:
+        """Execute a write that deletes keys, and add any previous values that the leader has omitted."""
+        response = await self._write(kind, request, caller, None, commands.PrevKvCommand)
+        if not deleted_values.lacks_previous_values(request, response):
+            return response
+        # A forwarded write returns before it is applied here only if this member lags by seconds.
+        while self._machine.revision < response.header.revision:  # noqa: ASYNC110 (rare)
+            await asyncio.sleep(_LAG_POLL_S)
+        lazy = await deleted_values.with_previous_values(self._replica, request, response)
+        if allow_lazy:
+            return lazy
+        return response.FromString(b"".join([chunk async for part in lazy.serialize().parts for chunk in part]))
 
     async def _read_only_txn(self, request: rpc_pb2.TxnRequest, caller: Caller | None) -> rpc_pb2.TxnResponse:
         if not (validation.is_serializable(request) and self._machine.has_schema):
@@ -252,13 +279,18 @@ class KvService:
         return response
 
     def _write(
-        self, kind: KvCommandKind, request: Message, caller: Caller | None, update: CompareAndPut | None = None
+        self,
+        kind: KvCommandKind,
+        request: Message,
+        caller: Caller | None,
+        update: CompareAndPut | None = None,
+        command_type: type[KvCommand] = KvCommand,
     ) -> Awaitable[Any]:
         size_bytes = request.ByteSize()
         named_bytes = 0 if caller is None else len(caller.name) + CALLER_OVERHEAD_BYTES
         if size_bytes + named_bytes > self._max_request_bytes:
             raise errors.RequestTooLarge
-        return self._replica.write(KvCommand(kind, request, None, caller, size_bytes, update))
+        return self._replica.write(command_type(kind, request, None, caller, size_bytes, update))
 
     async def _read(
         self, query: Callable[[RevisionView], T], authorize: Callable[[AuthState], None], *, inline: bool

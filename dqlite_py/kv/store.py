@@ -12,7 +12,7 @@ tombstone``, where main and sub are etcd's main and sub revision. This has three
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final, NamedTuple
 
 from dqlite_py import errors
@@ -132,10 +132,19 @@ _NTH_KEY_SQL = "SELECT key FROM revisions WHERE {interval} ORDER BY key LIMIT 1 
 _HAS_MIN_KEYS_SQL = "SELECT COUNT(*)=? FROM {live}"
 _INSERT = """INSERT INTO revisions(id, key, create_revision, version, lease, value)
     VALUES(?, ?, ?, ?, ?, ?)"""
+# One row per statement: a statement that inserts several rows needs a journal file, and so disk space.
+_INSERT_TOMBSTONE = "INSERT INTO revisions(id, key, create_revision, version, lease) VALUES(?, ?, 0, 0, 0)"
 
 _DELETE_OLD_RECORDS_SQL = """DELETE FROM meta WHERE name>=?1 AND name<=(
     SELECT name FROM meta WHERE name>=?1 AND name<?2 ORDER BY name DESC LIMIT 1 OFFSET ?3)"""
 _MAX_COMPACTION_RECORDS: Final = 10  # etcd behaviour
+
+# A range is deleted in batches of this size, so that its keys are never all in memory.
+_DELETE_BATCH_KEYS: Final = 1000
+_DELETE_BATCH_BYTES: Final = 1 << 20
+MAX_PREV_KVS_BYTES: Final = 4 << 20  # that the leader returns for one ``commands.PrevKvCommand``
+_UNLIMITED_BYTES: Final = 1 << 62
+_PREV_KV_OVERHEAD_BYTES: Final = 100  # the memory of a KeyValue without its key and value
 
 _MAX_CACHED_KEYS: Final = 16_384
 _MAX_CACHED_KEY_BYTES: Final = 512
@@ -428,7 +437,7 @@ class KeyWriter:
     that changes nothing does not create a revision.
     """
 
-    __slots__ = ("_main", "_next_sub", "latest_rows", "operations", "revision")
+    __slots__ = ("_main", "_next_sub", "latest_rows", "operations", "prev_kvs_left_bytes", "revision")
 
     def __init__(self) -> None:
         self.revision = FIRST_REVISION  # includes all changes made so far
@@ -436,6 +445,8 @@ class KeyWriter:
         self.operations: list[int] = []  # of the current batch; see ``commands.count_operations``
         self._main = self.revision + 1  # main revision of the current request
         self._next_sub = 0
+        # A deletion whose previous values exceed what is left for the current request returns none.
+        self.prev_kvs_left_bytes = _UNLIMITED_BYTES
 
     def reset(self, revision: int) -> None:
         """Discard cached rows and pending operation counts, and resume writing after ``revision``.
@@ -450,6 +461,7 @@ class KeyWriter:
         """Start a new request, whose changes get the next main revision."""
         self._main = self.revision + 1
         self._next_sub = 0
+        self.prev_kvs_left_bytes = _UNLIMITED_BYTES
 
     def put(
         self, session: SqlConnection, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse | None = None
@@ -494,36 +506,60 @@ class KeyWriter:
                 raise errors.LeaseNotFound
             leases.move_key_between_leases(session, key, before, lease)
         self.operations.append(len(key) + len(value))
-        self._insert_row(session, 0, key, created, version, lease, value)
+        sub = self._next_sub
+        if sub >= SUB_REVISION_LIMIT:
+            raise errors.RequestTooLarge
+        self._next_sub = sub + 1
+        self.revision = self._main
+        number = row_id(self._main, sub, 0)
+        list(session.execute(_INSERT, (number, key, created, version, lease, value)))
+        self.latest_rows.record(KeyRow(key, number, created, version, lease, None))
         return self.revision
 
     def delete_range(self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:
         """Delete the keys of a range in key order, and return the DeleteRangeResponse.
 
-        In the response header only the revision is set.
+        In the response header only the revision is set. Raises RequestTooLarge if the revision
+        cannot hold that many changes.
         """
-        key, end = request.key, request.range_end
-        # Read one row more than a revision can hold, so that such a request fails instead of
-        # skipping rows.
-        limit = SUB_REVISION_LIMIT + 1
-        rows = list(select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv))
+        start, end, with_value = request.key, request.range_end, request.prev_kv
+        response, has_more = rpc_pb2.DeleteRangeResponse(), True
+        previous: list[KeyRow] = []
+        while has_more:
+            rows, size_bytes = _next_rows_to_delete(session, start, end, with_value=with_value)
+            has_more = bool(end) and (len(rows) == _DELETE_BATCH_KEYS or size_bytes > _DELETE_BATCH_BYTES)
+            if has_more and not response.deleted and has_min_keys(session, start, end, UNBOUNDED_ID, self._too_many):
+                raise errors.RequestTooLarge
+            if not rows:
+                break
+            self._insert_tombstones(session, [row.key for row in rows])
+            if attachments := [(row.lease, row.key) for row in rows if row.lease]:
+                leases.detach_keys(session, attachments)
+            response.deleted += len(rows)
+            start = rows[-1].key + b"\0"
+            if with_value:
+                self.prev_kvs_left_bytes -= size_bytes + _PREV_KV_OVERHEAD_BYTES * len(rows)
+                with_value = self.prev_kvs_left_bytes >= 0
+                previous += rows
         self.operations.append(DELETE_OP_MARKER)
-        self._delete(session, rows)
-        response = rpc_pb2.DeleteRangeResponse(deleted=len(rows))
         response.header.revision = self.revision
-        if request.prev_kv:
-            response.prev_kvs.extend(map(to_key_value, rows))
+        if with_value:
+            response.prev_kvs.extend(map(to_key_value, previous))
         return response
 
     def revoke_lease(self, session: SqlConnection, lease: int) -> None:
-        """Delete a lease and, in key order, the keys attached to it. Raises LeaseNotFound.
+        """Delete a lease and, in key order, the keys attached to it.
 
         All keys are deleted in one revision. A lease without keys creates no revision (etcd
-        behaviour).
+        behaviour). Raises LeaseNotFound, or RequestTooLarge if a revision cannot hold that many
+        changes.
         """
         if not leases.lease_exists(session, lease):
             raise errors.LeaseNotFound
-        self._delete_attached(session, leases.keys_of_lease(session, lease))
+        if leases.lease_has_keys(session, lease, self._too_many):
+            raise errors.RequestTooLarge
+        for keys in leases.batches_of_lease_keys(session, lease):
+            self._delete_attached(session, keys)
         leases.delete_lease(session, lease)
 
     def revoke_lease_partially(self, session: SqlConnection, lease: int) -> None:
@@ -535,39 +571,41 @@ class KeyWriter:
         if not leases.lease_exists(session, lease):
             raise errors.LeaseNotFound
         leases.mark_expired(session, lease)
-        self._delete_attached(session, leases.first_batch_of_lease_keys(session, lease))
+        if keys := next(leases.batches_of_lease_keys(session, lease), None):
+            self._delete_attached(session, keys)
+            leases.detach_keys(session, [(lease, key) for key in keys])
 
-    def _delete_attached(self, session: SqlConnection, keys: Iterable[bytes]) -> None:
-        found = [find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False) for key in keys]
-        rows = [row for row in found if row is not None]
+    @property
+    def _too_many(self) -> int:
+        """The lowest number of further changes that the current revision cannot hold."""
+        return SUB_REVISION_LIMIT - self._next_sub + 1
+
+    def _delete_attached(self, session: SqlConnection, keys: Sequence[bytes]) -> None:
         # Each key counts as a separate delete request in the metrics (etcd behaviour).
-        self.operations.extend([DELETE_OP_MARKER] * len(rows))
-        self._delete(session, rows)
+        self.operations.extend([DELETE_OP_MARKER] * len(keys))
+        self._insert_tombstones(session, keys)
 
-    def _delete(self, session: SqlConnection, rows: Iterable[KeyRow]) -> None:
-        for row in rows:
-            if row.lease:
-                leases.move_key_between_leases(session, row.key, row.lease, 0)
-            self._insert_row(session, TOMBSTONE_BIT, row.key, 0, 0, 0, None)
-
-    def _insert_row(
-        self,
-        session: SqlConnection,
-        tombstone: int,
-        key: bytes,
-        created: int,
-        version: int,
-        lease: int,
-        value: bytes | None,
-    ) -> None:
-        sub = self._next_sub
-        if sub >= SUB_REVISION_LIMIT:
+    def _insert_tombstones(self, session: SqlConnection, keys: Sequence[bytes]) -> None:
+        """Record the deletion of ``keys``, which must exist. The caller detaches them from their leases."""
+        if len(keys) >= self._too_many:
             raise errors.RequestTooLarge
-        self._next_sub = sub + 1
+        row_ids = count(row_id(self._main, self._next_sub, TOMBSTONE_BIT), 1 << SUB_REVISION_SHIFT)
+        self._next_sub += len(keys)
         self.revision = self._main
-        number = row_id(self._main, sub, tombstone)
-        list(session.execute(_INSERT, (number, key, created, version, lease, value)))
-        if tombstone:
+        for key in keys:
             self.latest_rows.invalidate(key)
-        else:
-            self.latest_rows.record(KeyRow(key, number, created, version, lease, None))
+        session.executemany(_INSERT_TOMBSTONE, zip(row_ids, keys, strict=False))
+
+
+def _next_rows_to_delete(
+    session: SqlConnection, key: bytes, range_end: bytes, *, with_value: bool
+) -> tuple[list[KeyRow], int]:
+    """Return the first batch of live keys of a range, and the total size of their keys and values."""
+    rows: list[KeyRow] = []
+    size_bytes = 0
+    for row in select_range(session, key, range_end, UNBOUNDED_ID, limit=_DELETE_BATCH_KEYS, with_value=with_value):
+        rows.append(row)
+        size_bytes += len(row.key) + len(row.value or b"")
+        if size_bytes > _DELETE_BATCH_BYTES:
+            break
+    return rows, size_bytes

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from dqlite_py import errors
+from dqlite_py.auth.refusals import AuthRefusal
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, permissions
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
@@ -90,9 +91,18 @@ class LeaseStore:
         if state.is_root_or_auth_disabled(caller):
             return
         state.require_user(caller)
+
+        def check(session: SqlConnection) -> AuthRefusal | None:
+            try:
+                permissions.authorize_write_of_lease_keys(state, caller, leases.iterate_keys_of_lease(session, lease))
+            except AuthRefusal as refusal:
+                return refusal  # raised only once the keys are known to be committed
+            return None
+
         with bypass_backpressure():
-            keys = await self._replica.read_committed(lambda session: leases.keys_of_lease(session, lease))
-        permissions.authorize_write_of_lease_keys(state, caller, keys)
+            refusal = await self._replica.read_committed(check)
+        if refusal is not None:
+            raise refusal
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read ``keys``, the keys attached to a lease."""
@@ -125,15 +135,15 @@ class LeaseStore:
         revocation if the result is False. If this member is no longer the leader, LeaderChanged is
         raised and nothing is forwarded.
 
-        The keys are normally deleted in one revision (etcd behaviour). If they do not fit in one
-        log entry, they are deleted in several. Otherwise the expiry would be retried forever and
-        block other writes.
+        The keys are normally deleted in one revision (etcd behaviour). If that is refused, because
+        they are too many for a revision or for a member's disk, they are deleted in several.
+        Otherwise the expiry would be retried forever and block other writes.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         revocation = KvCommand(KvCommandKind.LEASE_EXPIRE, request, guard)
         try:
             await self._replica.write(revocation)
-        except errors.RequestTooLarge:
+        except (errors.RequestTooLarge, errors.NoSpace):
             left = partial(leases.lease_has_keys, lease=lease)
             while guard() and await self._replica.read_committed(left):
                 await self._replica.write(KvCommand(KvCommandKind.LEASE_EXPIRE_PART, request, guard))
@@ -466,8 +476,15 @@ class LeaseService:
         self, request: rpc_pb2.LeaseTimeToLiveRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseTimeToLiveResponse:
         """Return a lease's remaining TTL in seconds, -1 if it is unknown. Raises RequestTimeout."""
-        reply = await self._call_leader(_TIME_TO_LIVE_CALL, request.SerializeToString())
+        without_keys = rpc_pb2.LeaseTimeToLiveRequest(ID=request.ID)
+        reply = await self._call_leader(_TIME_TO_LIVE_CALL, without_keys.SerializeToString())
         response = rpc_pb2.LeaseTimeToLiveResponse.FromString(reply)
+        if request.keys and (response.TTL, response.grantedTTL) != (
+            -1,
+            0,
+        ):  # they may be too many for a message between members
+            await self._replica.read_barrier()
+            response.keys.extend(await self._attached_keys(request.ID))
         await self._tables.authorize_key_read(response.keys, caller)
         response.header.revision = self._tables.machine.revision
         return response
@@ -491,7 +508,7 @@ class LeaseService:
         return response
 
     async def _call_leader(self, method: str, payload: bytes) -> bytes:
-        """Send an idempotent lease request to the leader, and retry it while the leader changes.
+        """Send an idempotent lease request to the leader, and retry it while the leader changes or is overloaded.
 
         Returns the serialized response. Raises RequestTimeout.
         """
@@ -500,7 +517,7 @@ class LeaseService:
                 while True:
                     try:
                         return await self._replica.call_leader(method, payload, self._timeout_s)
-                    except errors.LEADERLESS_ERRORS:
+                    except (*errors.LEADERLESS_ERRORS, errors.TooManyRequests):
                         await asyncio.sleep(_RETRY_DELAY_S)
         except TimeoutError:
             raise errors.RequestTimeout from None
@@ -541,10 +558,12 @@ class LeaseService:
             return response.SerializeToString()
         response.TTL = int(remaining[0])
         response.grantedTTL = remaining[1]
-        if request.keys:
-            attached = await self._replica.read_committed(partial(leases.keys_of_lease, lease=request.ID))
-            response.keys.extend(attached)
+        if request.keys:  # only members of version 0.3.0 and older request them
+            response.keys.extend(await self._attached_keys(request.ID))
         return response.SerializeToString()
+
+    async def _attached_keys(self, lease: int) -> list[bytes]:
+        return await self._replica.read_committed(partial(leases.keys_of_lease, lease=lease))
 
     async def _require_leadership(self) -> None:
         """Confirm leadership and wait until all leases are loaded. Raises NotLeader."""

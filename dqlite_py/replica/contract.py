@@ -350,12 +350,13 @@ class ReplicaPort(Protocol):
         Raises ``RequestRefused`` if the command had no effect, or ``OutcomeUnknown``. A command
         that may have taken effect is never retried.
 
-        The command is opaque to the replica, except for three attributes:
+        The command is opaque to the replica, except for four attributes:
 
         - ``size_bytes``: its serialized size, which counts against queue and batch limits.
         - ``is_leader_bound``: it is valid only under the current leader and is never forwarded.
         - ``is_maintenance_step``: it is one step of a long job, such as a compaction, and gets its
           own log entry.
+        - ``may_run_long``: it deletes any amount of data, so it may span log entries and take minutes.
         """
 
     def read_barrier(self) -> Awaitable[None]:

@@ -98,6 +98,7 @@ class BatchRunner:
         max_frames: int,
         *,
         validates_before_writing: bool,
+        too_large: type[RequestRefused] = RequestTooLarge,
     ) -> list[Any]:
         """Run ``jobs`` in order in one transaction and commit. Return each job's result or error.
 
@@ -110,7 +111,7 @@ class BatchRunner:
 
         The WAL has ``frames`` frames at the start. The batch is too large if it adds more than
         ``max_frames`` frames or exceeds ``self.budget``. A single job then fails with
-        RequestTooLarge or the budget's error; with several jobs, this method raises BatchTooLarge.
+        ``too_large`` or the budget's error; with several jobs, this method raises BatchTooLarge.
         It also raises Fatal, or any other exception of a job. Everything is rolled back when this
         method raises.
 
@@ -132,7 +133,7 @@ class BatchRunner:
             except _SavepointsNeeded:
                 attempt = self._attempt_with_savepoints
             except apsw.FullError as error:
-                self._reject_oversized(jobs, refused, error)
+                refused[self._find_oversized(jobs, refused, error)] = self._refusal or too_large()
             except apsw.Error as error:
                 raise self._as_fatal(error) from error
             finally:
@@ -338,15 +339,14 @@ class BatchRunner:
             return StatementFailed(detail="FOREIGN KEY constraint failed")
         return result
 
-    def _reject_oversized(
-        self, jobs: Sequence[WriteJob], refused: dict[int, DqliteError], error: apsw.FullError
-    ) -> None:
+    def _find_oversized(self, jobs: Sequence[WriteJob], refused: dict[int, DqliteError], error: apsw.FullError) -> int:
+        """Return the position of the job that has exceeded the limit. Raises BatchTooLarge if several ran."""
         if not (self._wal.is_over_limit or isinstance(error, TemporaryFileFailed)):
             raise translate_error(error, self._path) from error
         alive = [number for number in range(len(jobs)) if number not in refused]
         if len(alive) > 1:
             raise BatchTooLarge from error
-        refused[alive[0]] = self._refusal or RequestTooLarge()
+        return alive[0]
 
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
         """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT into a fatal server error.

@@ -16,6 +16,8 @@ from dqlite_py.errors import (
     InvariantBroken,
     ReadersBusy,
     ReadInterrupted,
+    RequestRefused,
+    RequestTooLarge,
     TransactionEnded,
 )
 from dqlite_py.seams import Clock
@@ -451,6 +453,7 @@ class Database:
         restore: Callable[[Any], None],
         max_frames_bytes: int = UNLIMITED_BYTES,
         validates_before_writing: bool = False,
+        too_large: type[RequestRefused] = RequestTooLarge,
     ) -> BatchOutcome:
         """Run the write functions ``jobs`` in one transaction; return results and changed pages.
 
@@ -465,7 +468,13 @@ class Database:
         try:
             results = STATEMENT_SUPERVISOR.retry_on_oom(
                 lambda: runner.run(
-                    jobs, mark, restore, frames, max_frames, validates_before_writing=validates_before_writing
+                    jobs,
+                    mark,
+                    restore,
+                    frames,
+                    max_frames,
+                    validates_before_writing=validates_before_writing,
+                    too_large=too_large,
                 )
             )
             done = True

@@ -1,4 +1,4 @@
-"""A lease with more keys than one entry can delete expires in parts, and cannot be revived."""
+"""A lease with more keys than one revision can delete expires in parts, and cannot be revived."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import LeaseNotFound, RequestTooLarge
-from dqlite_py.kv import leases
+from dqlite_py.kv import leases, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.lease.service import LeaseService
@@ -32,6 +32,7 @@ EVERYTHING = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "_MAX_BATCH_KEYS", PART)
+    monkeypatch.setattr(store, "SUB_REVISION_LIMIT", ATTACHED - 1)
 
 
 class BetweenParts:
@@ -127,10 +128,6 @@ def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> No
 def test_a_new_lease_with_the_same_id_is_not_expired(tmp_path: Path) -> None:
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
         async def grant_again() -> None:
-            middle = b"%0300d" % (ATTACHED * 2 // 3)  # one deletion would be too large
-            for first, end in ((b"0", middle), (middle, b"1")):
-                deletion = rpc_pb2.DeleteRangeRequest(key=first, range_end=end)
-                await leader.kv.delete_range(deletion)
             await service.revoke(rpc_pb2.LeaseRevokeRequest(ID=LEASE))
             await service.grant(rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=1000))
             await leader.kv.put(put_of(b"fresh", lease=LEASE))

@@ -370,7 +370,7 @@ class Checkpointer:
         This can deadlock: a batch may need the acknowledgement of a member that is waiting for a
         snapshot, and the snapshot waits for this method. In that case the uncommitted batches are
         rolled back locally after an election timeout. Their entries stay in the log, and their
-        clients get an unknown outcome.
+        clients get an unknown outcome. A large deletion of keys may finish as long as it advances.
         """
         timeout_s = self._driver.election_timeout_s
         pipeline = self._leadership.pipeline_of(hosted)
@@ -378,7 +378,8 @@ class Checkpointer:
             drained = pipeline.wait_drained()
             while not drained.done():
                 await asyncio.wait([drained], timeout=timeout_s)
-                if self.snapshot_wanted.is_set() and not drained.done():
+                is_stuck = not (drained.done() or pipeline.is_long_batch_advancing(timeout_s))
+                if self.snapshot_wanted.is_set() and is_stuck:
                     self._leadership.roll_back_speculation(hosted)
         await hosted.wait_for_rollback()
 

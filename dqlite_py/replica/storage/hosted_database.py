@@ -15,12 +15,21 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple, TypeVar
 
-from dqlite_py.errors import CorruptFile, InvariantBroken, ReadersBusy, ReadInterrupted, RequestTimeout, TooManyRequests
+from dqlite_py.errors import (
+    CorruptFile,
+    InvariantBroken,
+    ReadersBusy,
+    ReadInterrupted,
+    RequestTimeout,
+    SnapshotLost,
+    TooManyRequests,
+)
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
@@ -35,6 +44,7 @@ from dqlite_py.replica.storage.partial_transactions import PartialTransactionFil
 from dqlite_py.replica.storage.read_scheduler import ReadAttempts, ReadScheduler
 from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
+from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs import frames
@@ -58,6 +68,10 @@ class WriteRequest:
     promise: Promise[Any]
     deadline_s: float
     busy_deadline_s: float = math.inf  # applies only while another writer has the database
+
+
+class _LongBatchBegan(Exception):
+    """A read may have seen a large deletion that is not committed yet, and must not wait for it."""
 
 
 def _no_op() -> None:
@@ -156,6 +170,7 @@ class HostedDatabase:
         # Each batch gets a number before it executes. ``read_committed`` waits until the newest
         # batch that it may have seen has finished.
         self.batch_number = self.finished_batch_number = self.rollback_count = 0
+        self.long_batch_number = 0  # of the last batch that may delete any number of etcd's keys
         self._batch_waiters: list[tuple[int, asyncio.Future[bool]]] = []
         self._rollback: asyncio.Future[None] | None = None
         self.is_rolling_back = False  # a rollback has been requested and has not finished
@@ -478,11 +493,26 @@ class HostedDatabase:
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
         """Run ``query``, and return its result once every write that it may have seen is committed.
 
-        See invariant "respond after commit".
+        See invariant "respond after commit". Logins and lease renewals must not wait for a large
+        deletion of keys, so during one the server's own queries read the committed state instead.
         """
-        return (await self.read_committed_with_index(query))[0]
+        while True:
+            with suppress(SnapshotLost, _LongBatchBegan):
+                if CURRENT_TENANT.get() is not None:
+                    return (await self.read_committed_with_index(query))[0]
+                if not self.has_long_batch:
+                    return (await self.read_committed_with_index(query, waits_for_long_batch=False))[0]
+                with closing(self.db.open_read_snapshot(self, NO_SNAPSHOT_MEMORY)) as snapshot:
+                    return await self.read(partial(snapshot.run, query=query))
 
-    async def read_committed_with_index(self, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
+    @property
+    def has_long_batch(self) -> bool:
+        """Whether a batch that may delete any number of etcd's keys is executing or uncommitted."""
+        return self.long_batch_number > self.finished_batch_number
+
+    async def read_committed_with_index(
+        self, query: Callable[[SqlConnection], T], *, waits_for_long_batch: bool = True
+    ) -> tuple[T, int]:
         """Run ``query``, and wait until every write that it may have seen is committed.
 
         Returns a pair: the result, and the log index of the newest write that the query certainly
@@ -511,6 +541,8 @@ class HostedDatabase:
                 attempts.record_interruption()
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
                 continue
+            if not waits_for_long_batch and self.has_long_batch:
+                raise _LongBatchBegan
             if rollbacks == self.rollback_count and await self._wait_for_batch(seen[-1]):
                 return result, newest[-1]
 

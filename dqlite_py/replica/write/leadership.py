@@ -83,6 +83,17 @@ class Leadership:
         """Return how many bytes of pages a transaction in a user database may change."""
         return self._transaction_bytes
 
+    def can_log_deletions_in_parts(self) -> bool:
+        """Return whether a deletion in the primary database may span several log entries.
+
+        That requires the support of all members. A deletion must not fail because a member is down,
+        so the log's commit timestamps count as proof: every release that reads them also reads parts.
+        """
+        peer_view, needed = self._peer_view, FeatureVersion.TRANSACTION_PARTS
+        if peer_view.common_protocol_version() >= needed:
+            return True
+        return self.stamper.all_members_support_stamps and not peer_view.has_member_older_than(needed)
+
     def can_log_deltas(self) -> bool:
         """Return whether pages may be logged as differences from their previous content.
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from dqlite_py.errors import BatchTooLarge, LeaderChanged, NotLeader, RequestTooLarge
+from dqlite_py.errors import BatchTooLarge, LeaderChanged, NoSpace, NotLeader, RequestRefused, RequestTooLarge
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import SqlConnection
@@ -23,8 +23,8 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
-from dqlite_py.replica.write.space_ledger import SpaceLedger
-from dqlite_py.replica.write.write_budget import write_budget_for
+from dqlite_py.replica.write.space_ledger import FixedReservation, SpaceLedger
+from dqlite_py.replica.write.write_budget import disk_cost_of, write_budget_for
 from dqlite_py.replica.write.write_queue import (
     GroupCommitDelay,
     WriteLockScheduler,
@@ -37,6 +37,7 @@ from dqlite_py.vfs import frames
 
 ExecutedBatch = tuple[BatchOutcome, bytes, bytes]  # outcome, entry metadata and entry data
 _RETRY_S = 0.05
+_TOO_LARGE: type[RequestRefused] = RequestTooLarge
 
 
 class PipelineOwner(Protocol):
@@ -54,6 +55,9 @@ class PipelineOwner(Protocol):
         The limit exceeds the size of one log entry only if all members support transactions that
         span several entries.
         """
+
+    def can_log_deletions_in_parts(self) -> bool:
+        """Return whether all members support a deletion of etcd's keys that spans several log entries."""
 
     def can_log_deltas(self) -> bool:
         """Return whether pages may be logged as differences from their previous content.
@@ -89,11 +93,13 @@ class WritePipeline:
         self._tasks = env.tasks
         self._roll_back = owner.roll_back_speculation
         transaction_bytes: Callable[[], int] = owner.max_transaction_bytes
-        # etcd's writes must stay short, so they never have parts.
+        # etcd's writes must stay short, so only deletions may have parts; see ``_begin_long_batch``.
         if self._machine.has_derived_state:
             transaction_bytes = partial(int, env.limits.max_entry_frames_bytes)
         self._max_transaction_bytes = transaction_bytes
         self._can_log_deltas = owner.can_log_deltas
+        self._owner, self._clock = owner, env.clock
+        self._progress_s = 0.0  # when a long batch last advanced; infinite while it executes
         self._ledger = ledger
         self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
         self._command_bytes = 0  # of the executing batch
@@ -167,6 +173,7 @@ class WritePipeline:
         self._executing = None
         if self._budget is not None:
             self._budget.release()
+        self._ledger.reservations.pop(self._hosted.record.creation_index, None)
         self._check_drained()
         return speculative
 
@@ -221,6 +228,11 @@ class WritePipeline:
         if is_locked and self._opened and not self._machine.has_derived_state:
             self._queue.refuse_busy()
             scheduler.refuse_busy()
+        if self._queue.waiting and self.is_long_batch_advancing(self._limits.election_timeout_s):
+            deadline_s = self._clock.now_s() + self._limits.request_timeout_s
+            for request in self._queue.waiting:  # a large deletion must not time out behind another
+                if request.command.may_run_long:
+                    request.deadline_s = deadline_s
         self._queue.expire()
         self._steps.expire()
 
@@ -241,6 +253,10 @@ class WritePipeline:
         self._drained.append(waiter)
         self._check_drained()
         return waiter
+
+    def is_long_batch_advancing(self, within_s: float) -> bool:
+        """Return whether a large deletion is executing, or has proposed a log entry in the last ``within_s``."""
+        return self._hosted.has_long_batch and self._clock.now_s() - self._progress_s < within_s
 
     def _check_drained(self) -> None:
         if self._drained and self._executing is None and not self._hosted.speculation:
@@ -341,15 +357,31 @@ class WritePipeline:
             self._budget.reserve()
         elif machine.has_derived_state:  # the data is written twice, to the log and to the file
             self._ledger.raise_alarms_for_batch(2 * self._command_bytes)
+        max_frames_bytes, too_large = self._max_transaction_bytes(), _TOO_LARGE
+        if not inline and machine.has_derived_state and any(each.command.may_run_long for each in batch_requests):
+            max_frames_bytes, too_large = self._begin_long_batch()
         batch = partial(
             self._hosted.db.execute_batch,
             jobs or [partial(machine.open, newest=self._hosted.last_metadata)],
             mark=machine.capture_savepoint_state,
             restore=machine.restore_savepoint_state,
-            max_frames_bytes=self._max_transaction_bytes(),
+            max_frames_bytes=max_frames_bytes,
+            too_large=too_large,
             validates_before_writing=machine.validates_before_writing and bool(batch_requests),
         )
         self._execute(batch_requests, batch, inline=inline)
+
+    def _begin_long_batch(self) -> tuple[int, type[RequestRefused]]:
+        """Record that the next batch may delete any number of keys.
+
+        Returns how many bytes of pages it may change, and the error for a deletion that changes
+        more. A deletion that fits in one log entry is admitted even on a full disk.
+        """
+        self._hosted.long_batch_number, self._progress_s = self._hosted.batch_number + 1, math.inf
+        entry_bytes = self._limits.max_entry_frames_bytes
+        if not self._owner.can_log_deletions_in_parts():
+            return entry_bytes, RequestTooLarge
+        return max(entry_bytes, self._ledger.max_deletion_bytes()), NoSpace
 
     def _execute(
         self, batch_requests: list[WriteRequest], batch: Callable[[], BatchOutcome], *, inline: bool = False
@@ -406,6 +438,10 @@ class WritePipeline:
         pages = max(1, self._limits.max_part_frames_bytes // hosted.record.page_size)
         total, proposed = -(-len(changed.frames) // pages), deque[int]()
 
+        if self._budget is None:  # a budget has reserved the space already
+            size_bytes = len(changed.frames) * hosted.record.page_size
+            self._ledger.reservations[database] = FixedReservation(disk_cost_of(size_bytes, size_bytes, 0))
+
         def encoded(at: int) -> bytes:
             part = frames.encode(changed.read_batch(at * pages, (at + 1) * pages))
             own_metadata = metadata if at + 1 == total else b""
@@ -427,9 +463,11 @@ class WritePipeline:
             else:
                 return
             proposed.append(index)
+            self._progress_s = self._clock.now_s()
             self._driver.schedule_outputs()
         self._executing = None
         self._charge(proposed[-1], len(changed.frames) * hosted.record.page_size)
+        self._ledger.reservations.pop(database, None)
         self._on_proposed(number, batch_requests, outcome, metadata, proposed[-1])
         self.run_next_batch()
 
@@ -444,6 +482,8 @@ class WritePipeline:
         if done.cancelled():  # pragma: no cover - shutdown race
             return
         error = done.exception()
+        if number == self._hosted.long_batch_number:
+            self._progress_s = self._clock.now_s()
         try:
             if error is not None and not isinstance(error, BatchTooLarge):
                 self._tasks.fail(error)

@@ -8,8 +8,10 @@ DESIGN.md, "Admission by free space".
 from __future__ import annotations
 
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from dqlite_py.replica.contract import Member
@@ -47,6 +49,13 @@ class SpaceReservation(Protocol):
     """The disk space that a running transaction has claimed."""
 
     cost: DiskCost  # so far; updated by the transaction's writer thread
+
+
+@dataclass(slots=True)
+class FixedReservation:
+    """The disk space of a transaction that has been executed, and whose parts are being proposed."""
+
+    cost: DiskCost
 
 
 class _Totals(NamedTuple):
@@ -167,6 +176,19 @@ class SpaceLedger:
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
             full = {each.member.id for each in self._accounts if self._free_bytes_for_keys(each) < cost_bytes}
             self.set_alarms(self.full_members | full)
+
+    def max_deletion_bytes(self) -> int:
+        """Return how many bytes of pages a large deletion of keys may change without using any member's reserve.
+
+        A server may store each page three times: in the log, in the overflow file and in the
+        database file.
+        """
+        costs, limits = [each.cost for each in self.reservations.values()], [sys.maxsize]
+        for member, floors, base_bytes, _ in self._accounts:
+            kind = int(member.is_witness)
+            free_bytes = base_bytes - self._totals[kind] - sum(cost[kind] for cost in costs) - floors.reserve_bytes
+            limits.append(free_bytes if member.is_witness else free_bytes // 3)
+        return min(limits)
 
     def update_alarms(self) -> None:
         """Raise or clear each member's NOSPACE alarm.
