@@ -192,6 +192,7 @@ class Member:
         is_self_joined: the learner's server joined without having been added first. The leader
             removes the member if that server never starts serving.
         is_witness: the member votes but stores no databases.
+        is_leaving: the learner was demoted in order to be removed. The leader finishes the removal.
     """
 
     id: int
@@ -202,11 +203,13 @@ class Member:
     stays_learner: bool = False
     is_self_joined: bool = False
     is_witness: bool = False
+    is_leaving: bool = False
 
     def __post_init__(self) -> None:
         if not self.is_learner:
             object.__setattr__(self, "stays_learner", False)
             object.__setattr__(self, "is_self_joined", False)
+            object.__setattr__(self, "is_leaving", False)
 
 
 @dataclass(frozen=True, slots=True)

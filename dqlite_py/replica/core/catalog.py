@@ -25,6 +25,7 @@ _WITNESS_VERSION = 2  # used if there is a witness, so that older releases refus
 # still read entries, manifests and snapshots that contain these.
 _STAYS_LEARNER = 2
 _SELF_JOINED = 3
+_LEAVING = 4
 # Older releases refuse a catalog with additional fields, but they preserve any number in the list
 # of removed members. Newer fields are therefore stored in that list as negative numbers, which
 # match no member id. Each number holds half of a 64-bit field and a tag, so their order does not
@@ -134,7 +135,9 @@ class Catalog:
 def pack_member(member: Member) -> list[object]:
     """Return a member record as a list that msgpack can serialize."""
     learner: int = member.is_learner
-    if learner:
+    if member.is_leaving:
+        learner = _LEAVING
+    elif learner:
         learner = _STAYS_LEARNER if member.stays_learner else _SELF_JOINED if member.is_self_joined else True
     return [
         member.id,
@@ -159,6 +162,7 @@ def unpack_member(data: list[object]) -> Member:
                 stays_learner=learner == _STAYS_LEARNER,
                 is_self_joined=learner == _SELF_JOINED,
                 is_witness=bool(witness),
+                is_leaving=learner == _LEAVING,
             )
         case _:  # pragma: no cover - defensive
             raise ValueError("malformed member record")
