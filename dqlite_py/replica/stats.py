@@ -12,7 +12,6 @@ class ReplicaStats:
     def __init__(self, components: ReplicaComponents) -> None:
         self._components = components
         self.counters = components.counters
-        self.connected_peers = components.transport.connected_peers
         self.recommended_election_timeouts_ms = components.peer_latency.recommended_timeouts_ms
         self.leader_priorities = components.membership.leader_priorities
 
@@ -47,6 +46,15 @@ class ReplicaStats:
     def log_bytes_written(self) -> int:
         """The number of bytes appended to the Raft log since the start."""
         return self._components.storage.bytes_written
+
+    def connected_peers(self) -> frozenset[int]:
+        """Return the members to which this one is connected.
+
+        A witness cannot be queried, so it counts only if its own connection to this member works too.
+        """
+        transport, members = self._components.transport, self._components.env.history.latest.catalog.members
+        witnesses = {member.id for member in members if member.is_witness}
+        return transport.connected_peers() - (witnesses - transport.inbound_members())
 
     def peer_counters(self) -> dict[int, PeerCounters]:
         """Return the transport's counters for each current peer, by member id."""
