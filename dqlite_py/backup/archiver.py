@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import segments, storage
-from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.destination import BackupDestination, confirmed_last_index, contradicts_log
+from dqlite_py.backup.history import fingerprint_in_log, mark_in_log
 from dqlite_py.backup.inventory import BackupLister, Timeline, segment_end_ms
 from dqlite_py.backup.sampler import SAMPLE_INTERVAL_S, CommitSampler
 from dqlite_py.backup.segment_builder import SegmentBuilder
@@ -19,9 +20,8 @@ from dqlite_py.backup.segments import ArchiveSegment, SegmentBatch, TimePeriod
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.standby import ArchiverStandby
 from dqlite_py.backup.threads import run_in_backup_thread
-from dqlite_py.crc32 import crc32
 from dqlite_py.errors import ServerStopped
-from dqlite_py.raft import EntryKind, LogCompacted
+from dqlite_py.raft import LogCompacted
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
@@ -39,6 +39,7 @@ class _ArchiveListing(NamedTuple):
     timeline: Timeline
     tails: list[ArchiveSegment]  # the last segment before each gap, and the last of all
     progress: dict[str, tuple[int, int]]  # identifies the newest segment of each member
+    last_index: int  # the highest that is known to be committed
     lacks_base: bool
     is_forked: bool
 
@@ -126,8 +127,9 @@ class LogArchiver:
         now_s = self._clock.now_s()
         self._list_at_s = began_s + min((now_s - began_s) / _LISTING_SHARE, 60 + self._interval_s)
         self._destination.record_newest_snapshot_stats(listing.timeline, self._replica.cluster_time().unix_s)
-        if listing.is_forked:
-            raise await self._mark_forked()
+        if not await self._verify_same_history(listing):
+            self._builder, self._list_at_s = None, 0.0
+            return
         if listing.lacks_base:
             self._destination.base_snapshot_needed.set()
         tail = next(filter(self._can_continue, listing.tails), None)
@@ -137,11 +139,29 @@ class LogArchiver:
             self._health.archive_error = ""
             self._record_archived(listing.tails[-1].period, is_current=False)
         if tail is not None:
-            await self._continue_after(tail)
+            self._continue_after(tail)
         elif not self._standby.is_active:
             self._builder = None
         elif self._builder is None:
-            self._start_after(applied, self._fingerprint(applied), None)
+            self._start_after(applied, None)
+
+    async def _verify_same_history(self, listing: _ArchiveListing) -> bool:
+        """Compare the backups with this member's log. Raises SnapshotRefused if they contradict it.
+
+        Returns False if the backups are ahead of the log, and it is unknown yet whether this member
+        only lags. Nothing may be archived then, because the entries cannot be compared.
+        """
+        is_ahead = False
+        if listing.last_index > self._replica.applied_index:
+            is_current, _ = await self._sampler.take_sample(SAMPLE_INTERVAL_S)
+            is_ahead = is_current and listing.last_index > self._replica.applied_index
+        if is_ahead or listing.is_forked or contradicts_log(listing.timeline, self._replica):
+            self._builder = None
+            raise await self._destination.write_fork_marker(self._replica.cluster_id)
+        try:  # a leader may apply an entry before it can read it from its own disk
+            return not listing.last_index or bool(self._replica.applied_entries_after(listing.last_index - 1, 1))
+        except LogCompacted:
+            return True
 
     def _list(self, cluster_id: int) -> _ArchiveListing:
         """List the backup files in the destination. Blocks, so it runs in a worker thread."""
@@ -165,7 +185,8 @@ class LogArchiver:
             progress[segment.member_name] = max(newest, progress.get(segment.member_name, newest))
         tails = [chain.last_segment for chain in timeline.segment_chains()]
         lacks_base = bool(tails) and timeline.lacks_base_snapshot()
-        return _ArchiveListing(timeline, tails, progress, lacks_base, inventory.is_forked(cluster_id))
+        last_index = confirmed_last_index(timeline)
+        return _ArchiveListing(timeline, tails, progress, last_index, lacks_base, inventory.is_forked(cluster_id))
 
     def _can_continue(self, tail: ArchiveSegment) -> bool:
         if self._builder is not None and self._builder.uploaded_through_index == tail.last_index:
@@ -176,32 +197,23 @@ class LogArchiver:
             return False
         return True
 
-    async def _continue_after(self, tail: ArchiveSegment) -> None:
-        archived, own = (tail.last_term, tail.last_crc), self._fingerprint(tail.last_index)
-        if all(term for term, _ in (archived, own)) and archived != own:
-            raise await self._mark_forked()
+    def _continue_after(self, tail: ArchiveSegment) -> None:
         # A builder that has written keeps its own period, which continues its own last segment.
         is_current = self._builder is not None and self._builder.uploaded_through_index == tail.last_index
         if not (is_current and self._standby.is_active and tail.member_name == self._destination.member_name):
-            until_ms = tail.period.until_ms if tail.period else None
-            self._start_after(tail.last_index, own if own[0] else archived, until_ms)
+            self._start_after(tail.last_index, tail)
 
-    def _start_after(self, index: int, fingerprint: tuple[int, int], until_ms: int | None) -> None:
-        term, crc = fingerprint
-        self._builder = SegmentBuilder(self._sampler.samples, index, term, until_ms, crc)
+    def _start_after(self, index: int, tail: ArchiveSegment | None) -> None:
+        """Archive from the entry after ``index`` on. ``tail`` is the segment that ends there, if any."""
+        term, crc = fingerprint_in_log(self._replica, index)
+        if tail is not None and not term:
+            term, crc = tail.last_term, tail.last_crc
+        until_ms = tail.period.until_ms if tail is not None and tail.period else None
+        # The mark is never taken from the tail, because readers compare the two.
+        mark = mark_in_log(self._replica, index)
+        self._builder = SegmentBuilder(self._sampler.samples, index, term, until_ms, crc, mark)
         self.archived_index = index
         self._retain()
-
-    def _fingerprint(self, index: int) -> tuple[int, int]:
-        """Return the term and the CRC of an applied entry; zeros if the log does not have it."""
-        with suppress(LogCompacted):
-            for entry in self._replica.applied_entries_after(max(0, index - 1), 1):
-                return entry.term, crc32(entry.data if entry.kind is EntryKind.NORMAL else b"")
-        return 0, 0
-
-    async def _mark_forked(self) -> SnapshotRefused:
-        self._builder = None
-        return await self._destination.write_fork_marker(self._replica.cluster_id)
 
     # --- writing ------------------------------------------------------------------------------
     async def _upload(self, *, is_last: bool) -> None:
@@ -217,8 +229,6 @@ class LogArchiver:
             with suppress(ServerStopped):  # a removed member archives what it has
                 await self._replica.wait_applied_and_durable()
             index = self._replica.applied_index
-        if is_current and self._builder.last_index > index:
-            raise await self._mark_forked()
         await self._archive_through(index)
         builder = self._builder
         if sample is not None and sample.applied_index == builder.last_index:
@@ -255,7 +265,7 @@ class LogArchiver:
         applied = self._replica.applied_index
         fields = {"folder": self._destination.location, "after": last, "through": applied}
         log.warning("the archive has a gap: log entries were compacted before they were archived", extra=fields)
-        self._start_after(applied, self._fingerprint(applied), None)
+        self._start_after(applied, None)
         self._upload_at_s = self._list_at_s = 0.0
 
     async def _store_complete(self) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from dqlite_py.backup import snapshot_names, storage
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.health import DestinationHealth
+from dqlite_py.backup.history import AppliedLog, applied_entry, fingerprint_in_log, mark_in_log, marks_differ
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
@@ -40,12 +41,37 @@ class BackupDestination:
         directory is replaced by an older copy. Returns the error to report.
         """
         path = os.path.join(self.location, fork_marker_name(cluster_id))
-        await run_in_backup_thread(lambda _: storage.store_bytes(path, []))
+        await run_in_backup_thread(lambda _: None if storage.exists(path) else storage.store_bytes(path, []))
         return SnapshotRefused(
             reason=f"{self.location} has backups of changes that are not in this cluster's log, "
             "probably because a data directory was replaced by an older copy. Move all files in it "
             "to another directory, so that a new series of backups can begin"
         )
+
+
+def contradicts_log(timeline: Timeline, log: AppliedLog) -> bool:
+    """Return whether a backup has another entry than the log. Entries that the log lacks are not compared."""
+    origins = (snapshot.origin for snapshot in timeline.snapshots)
+    ends = [(one.index, one.term, one.history_mark) for one in origins if not (one.stale or one.unconfirmed_entries)]
+    newest = [chain.last_segment for chain in timeline.segment_chains()]
+    # A segment without marks that ends with an empty entry identifies no history.
+    newest += [segment for segment in timeline.segments if segment.last_crc][-1:]
+    for segment in newest:
+        archived, own = (segment.last_term, segment.last_crc), fingerprint_in_log(log, segment.last_index)
+        if archived[0] and own[0] and archived != own:
+            return True
+        ends.append((segment.last_index, segment.last_term, segment.last_mark))
+    return any(
+        (entry := applied_entry(log, index)) is not None
+        and (term not in (0, entry.term) or marks_differ(mark, mark_in_log(log, index)))
+        for index, term, mark in ends
+    )
+
+
+def confirmed_last_index(timeline: Timeline) -> int:
+    """Return the highest log index that a backup shows to be committed."""
+    ends = [snapshot.origin.index - snapshot.origin.unconfirmed_entries for snapshot in timeline.snapshots]
+    return max(ends + [segment.last_index for segment in timeline.segments], default=0)
 
 
 def newest_automatic_snapshot(timeline: Timeline, now_s: float) -> ListedSnapshot | None:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from dqlite_py.backup import segments, snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequired
+from dqlite_py.backup.history import UNKNOWN_MARK
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused, SnapshotSummary
@@ -101,6 +102,8 @@ class Timeline:
     cluster_id: int
     snapshots: list[ListedSnapshot] = field(default_factory=list)  # by index, then by time
     segments: list[ArchiveSegment] = field(default_factory=list)  # by first index
+    # Snapshots of stopped members that end with entries which a later leader replaced.
+    superseded: list[ListedSnapshot] = field(default_factory=list)
 
     @property
     def parent_and_branch_index(self) -> tuple[int, int]:
@@ -124,12 +127,27 @@ class Timeline:
         """Return whether this cluster's backups come from two conflicting Raft logs.
 
         This happens when a data directory is replaced by an older copy. It is detected when one
-        backup has a higher term but a lower log index than another, which is impossible within one
-        log.
+        backup has a higher term but a lower log index than another, or when two have different
+        history marks at one index. Neither is possible within one log.
         """
+        marks = {(s.origin.index, s.origin.history_mark) for s in self.snapshots if not s.origin.unconfirmed_entries}
+        for segment in self.segments:
+            marks |= {(segment.first_index - 1, segment.previous_mark), (segment.last_index, segment.last_mark)}
+        marked = [index for index, mark in marks if mark != UNKNOWN_MARK]
+        ends = self._log_ends()
+        return len(set(marked)) < len(marked) or (bool(ends) and max(ends)[1] < max(term for _, term in ends))
+
+    def set_aside_superseded(self) -> None:
+        """Move to ``superseded`` each snapshot whose unconfirmed entries a later term has replaced."""
+        for snapshot in [one for one in self.snapshots if one.origin.unconfirmed_entries]:
+            if any(index <= snapshot.origin.index and term > snapshot.origin.term for index, term in self._log_ends()):
+                self.snapshots.remove(snapshot)
+                self.superseded.append(snapshot)
+
+    def _log_ends(self) -> list[tuple[int, int]]:
+        """Return the index and the term of each backup's last entry."""
         ends = [(snapshot.origin.index, snapshot.origin.term) for snapshot in self.snapshots]
-        ends += [(segment.last_index, segment.last_term) for segment in self.segments if segment.last_term]
-        return bool(ends) and max(ends)[1] < max(term for _, term in ends)
+        return ends + [(segment.last_index, segment.last_term) for segment in self.segments if segment.last_term]
 
     def out_of_order_snapshot(self) -> ListedSnapshot | None:
         """Return a snapshot whose timestamp contradicts its log index, or None.
@@ -193,7 +211,12 @@ class Timeline:
             windows = [part for window in windows for part in _without(window, repeated)]
         for snapshot in (snapshot for snapshot in self.snapshots if snapshot.has_trusted_time):
             origin, moment = snapshot.origin, to_ms(snapshot.origin.unix_time_s)
-            if not any(w.first_index <= origin.index <= w.last_index for w in windows):
+            # A window that goes on past the snapshot's index, but ends before its time, is of another history.
+            if not any(
+                w.first_index <= origin.index <= w.last_index
+                and (origin.index == w.last_index or moment <= w.period.until_ms)
+                for w in windows
+            ):
                 windows.append(RecoveryWindow(TimePeriod(moment, moment), origin.index, origin.index, snapshot))
         return sorted(windows, key=lambda window: (window.first_index, window.period))
 
@@ -296,6 +319,7 @@ class BackupInventory:
         """Yield the readable snapshots of all timelines."""
         for timeline in self.timelines.values():
             yield from timeline.snapshots
+            yield from timeline.superseded
 
 
 class BackupLister:
@@ -362,7 +386,7 @@ def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Ti
             changes[item.cluster_id].append(item)
         else:
             snapshots[item.origin.cluster_id].append(item)
-    return {
+    timelines = {
         cluster_id: Timeline(
             cluster_id,
             sorted(snapshots[cluster_id], key=lambda s: (s.origin.index, s.origin.unix_time_s)),
@@ -370,6 +394,9 @@ def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Ti
         )
         for cluster_id in sorted(snapshots.keys() | changes.keys())
     }
+    for timeline in timelines.values():
+        timeline.set_aside_superseded()
+    return timelines
 
 
 def fork_marker_name(cluster_id: int) -> str:

@@ -6,13 +6,16 @@ Entries hold pages, so no SQL runs, and the files become identical to a member's
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from dataclasses import replace
 
+from dqlite_py.backup.history import HistoryMismatch, WriteChain, mark_of
 from dqlite_py.backup.segments import ArchivedEntry
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused, Tick
 from dqlite_py.kv.commands import decode_kv_metadata
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
+from dqlite_py.vfs.checksums import page_checksum
 
 _CatalogEntry = entries.CreateDatabaseEntry | entries.DropDatabaseEntry | entries.QuotaEntry
 
@@ -33,6 +36,11 @@ class LogReplayer:
         self._open_transactions: dict[int, list[int]] = {}
         self._position = self._base.index, self._base.term, self._base.unix_time_s
         self._has_reliable_time = self._base.has_reliable_time
+        self._last_data = b""  # of the newest replayed entry that has any
+        self._writes = WriteChain(self._base.index)
+        self._unchecked = {database.creation_index for database in base.manifest.databases}
+        self._dropped: set[int] = set()  # according to ``require_base_contains``
+        self.is_base_proven = False  # set by a caller that has compared the base's history mark
         self.revision = base.manifest.revision
         self.next_revision = 0  # set by a caller that stops before an entry: the revision after it
         for number, database in enumerate(base.manifest.databases):
@@ -60,9 +68,50 @@ class LogReplayer:
             unix_time_s=time_s,
             open_transaction_index=first,
             has_reliable_time=self._has_reliable_time,
+            history_mark=mark_of(self._last_data) if self._last_data else self._base.history_mark,
             stale=False,
             trigger="",
+            stopped_member="",
+            unconfirmed_entries=0,
         )
+
+    def require_base_contains(self, newest_first: Iterable[ArchivedEntry]) -> bool:
+        """Check that the snapshot has the pages of each database's last write among earlier entries.
+
+        Call this before ``apply``, first with the entries that end at the snapshot's index, and
+        then with older ones. Returns True once all databases are checked. Raises HistoryMismatch.
+        """
+        if not self._etcd_creation_index:  # the snapshot does not say which entries concern which file
+            return True
+        for change in newest_first:
+            content = entries.decode(change.data or b"")
+            if isinstance(content, entries.DropDatabaseEntry):
+                self._dropped.add(content.database_id)
+            elif isinstance(content, entries.TransactionPartEntry):  # it may not have taken effect
+                self._unchecked.discard(content.content.database_id)
+            elif not self._base_has(change.log_index, content):
+                raise HistoryMismatch(reason=f"the snapshot lacks the effect of entry {change.log_index}")
+        return not self._unchecked
+
+    def _base_has(self, index: int, content: entries.EntryContent | None) -> bool:
+        if not isinstance(content, entries.CreateDatabaseEntry | entries.FramesEntry):
+            return True
+        database = content.database_id if isinstance(content, entries.FramesEntry) else index
+        if database in self._dropped or database not in self._sources:
+            return database in self._dropped and database not in self._sources
+        is_last_write = database in self._unchecked
+        self._unchecked.discard(database)
+        if isinstance(content, entries.CreateDatabaseEntry):
+            return self._sources[database].name == content.name
+        if not is_last_write:
+            return True
+        page_size = frames.encoded_page_size(content.frames)
+        with open(self._sources[database].path, "rb") as file:
+            for number, checksum in frames.resulting_checksums(content.frames).items():
+                page = os.pread(file.fileno(), page_size, (number - 1) * page_size)
+                if page and page_checksum(number, page) != checksum:  # a write may also truncate its pages
+                    return False
+        return True
 
     def etcd_revision_after_entry(self, change: ArchivedEntry) -> int:
         """Return the etcd revision that applying the log entry ``change`` would produce."""
@@ -85,11 +134,15 @@ class LogReplayer:
         """
         is_new = change.log_index > self._base.index
         if is_new and change.term < self._position[1]:
-            raise SnapshotRefused(reason=f"log entry {change.log_index} belongs to another history")
+            raise HistoryMismatch(reason=f"entry {change.log_index} has a lower term than the entry before it")
         if change.data is not None:
             self.revision = self.etcd_revision_after_entry(change)
-            self._apply_content(change.log_index, entries.decode(change.data), is_new)
+            content = entries.decode(change.data)
+            if is_new:
+                self._writes.add(change.log_index, content)
+            self._apply_content(change.log_index, content, is_new)
         if is_new:
+            self._last_data = change.data or self._last_data
             self._position = change.log_index, change.term, change.unix_s or self._position[2]
             self._has_reliable_time = change.unix_s is not None
 

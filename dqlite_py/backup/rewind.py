@@ -9,15 +9,36 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import islice
+from typing import Final, NamedTuple
 
 from dqlite_py.backup import encryption, s3, scratch, snapshot_file, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
+from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, mark_of, marks_differ, marks_prove_same
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, Timeline, format_time
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segments import to_ms
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
-from dqlite_py.backup.targets import RecoveryTarget, choose_timeline, index_at_time, unrecoverable_time_error
+from dqlite_py.backup.targets import (
+    RecoveryPoint,
+    RecoveryTarget,
+    choose_timeline,
+    point_at_time,
+    unrecoverable_time_error,
+)
 from dqlite_py.backup.timeline_reader import TimelineReader
+
+# A snapshot without a history mark is compared with the entries of this many segments before it.
+_COMPARED_SEGMENTS: Final = 16
+
+
+class _Recovery(NamedTuple):
+    """What a rewind must build, and from which backups."""
+
+    reader: TimelineReader
+    target: RecoveryTarget
+    point: RecoveryPoint
+    is_lenient: bool  # an older state is acceptable if the newest one is damaged
 
 
 def write_snapshot_at(
@@ -41,20 +62,19 @@ def write_snapshot_at(
     recoverable points.
     """
     inventory = BackupLister(location, identities).list()
-    reader = TimelineReader(location, choose_timeline(inventory, target), identities, warn)
+    reader = TimelineReader(inventory, choose_timeline(inventory, target), identities, warn)
     is_lenient = accepts_older and target.unix_s is None and target.revision is None
     for unreadable in inventory.unreadable:
         warn(unreadable.error.reason)
     if target.unix_s is None:
         _require_known_end(inventory, reader.timeline, target, is_lenient)
-        last = reader.timeline.last_index
+        point = RecoveryPoint(reader.timeline.last_index)
     else:
-        last = index_at_time(reader, target.unix_s, warn)
+        point = point_at_time(reader, target.unix_s, warn)
+    reader.target_segment, last = point.segment, point.last_index
+    recovery = _Recovery(reader, target, point, is_lenient)
     parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
-    with (
-        storage.translate_os_errors(f"cannot write {path}"),
-        _best_state(reader, target, last, is_lenient, parent, tick) as state,
-    ):
+    with storage.translate_os_errors(f"cannot write {path}"), _best_state(recovery, parent, tick) as state:
         origin = state.origin
         if is_lenient and origin.index < last:
             _require_only_damage(reader.failures)
@@ -76,10 +96,7 @@ def _require_known_end(
     than all readable backups.
     """
     if inventory.is_forked(timeline.cluster_id):
-        raise SnapshotRefused(
-            reason=f"{inventory.location} has an abandoned history of timeline {timeline.cluster_id:x}, because "
-            "a data directory was replaced by an older copy. Specify a time or a snapshot file"
-        )
+        raise _several_histories(inventory.location, timeline)
     if (snapshot := timeline.out_of_order_snapshot()) is not None:
         raise SnapshotRefused(
             reason=f"{snapshot.file.path} has the latest time, but earlier backups contain more changes: a clock "
@@ -95,6 +112,13 @@ def _require_known_end(
         _require_only_damage(newer)
         if not is_lenient:
             raise unrecoverable_time_error(inventory.location, [timeline], None, newer[0].reason)
+
+
+def _several_histories(location: str, timeline: Timeline) -> SnapshotRefused:
+    return SnapshotRefused(
+        reason=f"{location} has an abandoned history of timeline {timeline.cluster_id:x}, because "
+        "a data directory was replaced by an older copy. Specify a time or a snapshot file"
+    )
 
 
 @contextmanager
@@ -149,66 +173,147 @@ def _require_only_damage(failures: list[SnapshotRefused]) -> None:
 
 
 @contextmanager
-def _best_state(
-    reader: TimelineReader, target: RecoveryTarget, last: int, is_lenient: bool, parent: str, tick: Tick
-) -> Iterator[LogReplayer]:
+def _best_state(recovery: _Recovery, parent: str, tick: Tick) -> Iterator[LogReplayer]:
     """Yield the state at the recovery target, built by replaying archived changes on the newest
     usable snapshot.
     """
-    for base in reversed(reader.timeline.snapshots[:]):
-        if base.origin.index > last or base.summary.revision > (target.revision or 1 << 63):
-            continue
-        if not is_lenient and target.revision is None and not _reaches(reader, base, last):
+    reader, target, point, is_lenient = recovery
+    last = point.last_index
+    for base in _candidate_bases(recovery):
+        must_reach = not is_lenient and target.revision is None and base.origin.index < last
+        if must_reach and not reader.reaches(base.origin.first_replay_index, last):
             continue
         with scratch.temporary_directory(parent) as directory:
-            state = replay_from_snapshot(reader, base, last, target.revision, directory, tick)
-            if state is None:
-                continue
-            _require_target(reader, state, target, last, is_lenient)
-            yield state
-            return
+            state = replay_from_snapshot(
+                reader, base, last, target.revision, directory, tick, is_target=base == point.snapshot
+            )
+            if state is not None and _is_target_history(recovery, base, state):
+                _require_target(reader, state, target, last, is_lenient)
+                yield state
+                return
+        is_committed = not (base.origin.stale or base.origin.unconfirmed_entries)
+        if target.unix_s is None and is_committed and isinstance(reader.failures[-1], HistoryMismatch):
+            raise _several_histories(reader.location, reader.timeline)
     if target.revision is not None and not reader.failures:
         raise _unreachable_revision(reader, target.revision, "the oldest snapshot is newer", [])
     raise _unreachable(reader, target)
 
 
-def _reaches(reader: TimelineReader, base: ListedSnapshot, last: int) -> bool:
-    chains = reader.timeline.segment_chains()
-    return base.origin.index == last or any(c.continues_snapshot(base) and c.last_index >= last for c in chains)
+def _candidate_bases(recovery: _Recovery) -> list[ListedSnapshot]:
+    """Return the snapshots on which the target may be built, the best first."""
+    point, revision = recovery.point, recovery.target.revision or 1 << 63
+    bases = [
+        base
+        for base in reversed(recovery.reader.timeline.snapshots)
+        if base.origin.index <= point.last_index and base.summary.revision <= revision
+    ]
+    return sorted(bases, key=lambda base: (base != point.snapshot, _is_later(base, recovery.target)))
+
+
+def _is_later(base: ListedSnapshot, target: RecoveryTarget) -> bool:
+    return target.unix_s is not None and to_ms(base.origin.unix_time_s) > to_ms(target.unix_s)
+
+
+def _is_target_history(recovery: _Recovery, base: ListedSnapshot, state: LogReplayer) -> bool:
+    """Return whether a replay on ``base`` has led into the target's history. If not, skip ``base``.
+
+    A snapshot that was taken after the target time is suspect until a history mark clears it.
+    """
+    reader, wanted = recovery.reader, recovery.point.snapshot
+    if base == wanted:
+        return True
+    if wanted is not None:
+        reached = state.origin
+        marks = wanted.origin.history_mark, reached.history_mark if reached.index == wanted.origin.index else 0
+        is_foreign = marks_differ(*marks) or (reader.is_forked and not marks_prove_same(*marks))
+    elif _is_later(base, recovery.target) and not state.is_base_proven:
+        is_foreign = reader.is_forked
+        if not is_foreign:
+            reader.warn(
+                f"{base.file.path} was taken after the target time. The result is wrong if a data directory "
+                "was replaced by an older copy in between"
+            )
+    else:
+        is_foreign = False
+    if is_foreign:
+        why = "it may belong to another history, because a data directory was replaced by an older copy"
+        reader.skip_unusable_file(base, HistoryMismatch(reason=f"cannot use {base.file.path}: {why}"))
+    return not is_foreign
 
 
 def replay_from_snapshot(
-    reader: TimelineReader, base: ListedSnapshot, last: int, revision: int | None, directory: str, tick: Tick
+    reader: TimelineReader,
+    base: ListedSnapshot,
+    last: int,
+    revision: int | None,
+    directory: str,
+    tick: Tick,
+    *,
+    is_target: bool = False,
 ) -> LogReplayer | None:
     """Unpack the snapshot ``base``, replay archived log entries on it, and return the resulting
     state.
 
     The replay stops at log index ``last``, at the etcd revision ``revision`` or at a gap in the
     archive, whichever comes first. If the snapshot is damaged or the entries do not fit it,
-    ``reader`` stops using it and None is returned.
+    ``reader`` stops using it and None is returned. A snapshot that ``is_target`` itself need not
+    fit the archive.
     """
+    state = None
     try:
         with SnapshotFileReader(base.file.path, reader.identities) as snapshot:
             state = LogReplayer(snapshot, directory, tick)
+        if not is_target:
+            _require_same_history(reader, base, state)
+        if base.origin.index < last:
+            _replay(reader, state, base.origin.first_replay_index, last, revision, tick)
     except SnapshotRefused as error:
         tick()  # raises if the cause was a cancellation
-        reader.skip_unusable_file(base, error)
+        reader.skip_unusable_file(base, error if state is None else _misfit(base, error))
         return None
-    if base.origin.index >= last:
-        return state
-    with closing(reader.read_log_entries(base.origin.first_replay_index, last)) as changes:
+    return state
+
+
+def _misfit(base: ListedSnapshot, error: SnapshotRefused) -> SnapshotRefused:
+    if isinstance(error, HistoryMismatch):
+        return HistoryMismatch(
+            reason=f"{base.file.path} and the archived changes belong to different histories ({error.reason}), "
+            "probably because a data directory was replaced by an older copy"
+        )
+    return SnapshotRefused(reason=f"the archived changes do not fit {base.file.path}: {error.reason}")
+
+
+def _require_same_history(reader: TimelineReader, base: ListedSnapshot, state: LogReplayer) -> None:
+    """Raise HistoryMismatch if the archived entries up to a snapshot's index did not lead to it.
+
+    History marks decide if both sides have one. Otherwise the snapshot's pages are compared.
+    """
+    own_mark = base.origin.history_mark
+    for segment, end in islice(reader.history_before(base.origin.index), _COMPARED_SEGMENTS):
+        changes = reader.read_segment(segment) if segment.first_index <= end else []
+        if changes is None:
+            return
+        newest_first = [change for change in reversed(changes) if change.log_index <= end and change.data]
+        mark = mark_of(newest_first[0].data or b"") if newest_first else segment.previous_mark
+        if marks_differ(own_mark, mark):
+            raise HistoryMismatch(reason=f"they differ at or before entry {base.origin.index}")
+        state.is_base_proven = marks_prove_same(own_mark, mark)
+        if state.is_base_proven or state.require_base_contains(newest_first):
+            return
+        if newest_first:  # older marks are those of earlier indexes
+            own_mark = UNKNOWN_MARK
+
+
+def _replay(
+    reader: TimelineReader, state: LogReplayer, first: int, last: int, revision: int | None, tick: Tick
+) -> None:
+    with closing(reader.read_log_entries(first, last)) as changes:
         for change in changes:
             tick()
             if revision is not None and (following := state.etcd_revision_after_entry(change)) > revision:
                 state.next_revision = following
                 break
-            try:
-                state.apply(change)
-            except SnapshotRefused as error:
-                reason = f"the archived changes do not fit {base.file.path}: {error.reason}"
-                reader.skip_unusable_file(base, SnapshotRefused(reason=reason))
-                return None
-    return state
+            state.apply(change)
 
 
 def _require_target(

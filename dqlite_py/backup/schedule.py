@@ -15,7 +15,12 @@ from typing import Final
 
 from dqlite_py.backup import retention, snapshot_names, storage
 from dqlite_py.backup.claims import UploadClaim
-from dqlite_py.backup.destination import BackupDestination, newest_automatic_snapshot
+from dqlite_py.backup.destination import (
+    BackupDestination,
+    confirmed_last_index,
+    contradicts_log,
+    newest_automatic_snapshot,
+)
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
 from dqlite_py.backup.retention import BASE_TRIGGER, SCHEDULE_TRIGGER, RetentionPolicy
 from dqlite_py.backup.saver import SnapshotSaver
@@ -260,9 +265,10 @@ class SnapshotScheduler:
             retention.prune_automatic_backups(inventory, cluster_id, members, policy, now_s, deleted)
 
         try:
-            last_index = inventory.timeline(cluster_id).last_index
+            timeline = inventory.timeline(cluster_id)
+            last_index = confirmed_last_index(timeline)
             is_ahead = await self._saver.try_read_barrier() and last_index > self._replica.applied_index
-            if is_ahead or inventory.is_forked(cluster_id):
+            if is_ahead or inventory.is_forked(cluster_id) or contradicts_log(timeline, self._replica):
                 # The abandoned snapshots would count as newer than every new one.
                 raise await self._destination.write_fork_marker(cluster_id)
             await run_in_backup_thread(prune)

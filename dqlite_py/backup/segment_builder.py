@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import Final, NamedTuple
 
+from dqlite_py.backup.history import UNKNOWN_MARK, mark_of
 from dqlite_py.backup.segments import ArchivedEntry, SegmentBatch, TimePeriod, to_ms
 from dqlite_py.crc32 import crc32
 from dqlite_py.raft import Entry, EntryKind
@@ -96,14 +97,16 @@ class SegmentBuilder:
     such a gap is refused.
     """
 
-    def __init__(self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0) -> None:
+    def __init__(
+        self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0, mark: int = UNKNOWN_MARK
+    ) -> None:
         """Create a builder whose first log entry will have the index ``last + 1``.
 
-        ``term`` and ``crc`` are the term and checksum of the entry at ``last``. ``until_ms`` is the
-        time up to which the archive is already complete, or None if that is unknown. The first
-        batch covers the time from ``until_ms`` on.
+        ``term``, ``crc`` and ``mark`` are the term, checksum and history mark of the entry at
+        ``last``. ``until_ms`` is the time up to which the archive is already complete, or None if
+        that is unknown. The first batch covers the time from ``until_ms`` on.
         """
-        self._crc = crc
+        self._crc, self._mark = crc, mark
         self._samples = samples
         self.last_index = last
         self._term = term
@@ -151,9 +154,11 @@ class SegmentBuilder:
         if self._is_dirty:
             if self._changes:
                 self._crc = crc32(self._changes[-1].data or b"")
-            self.finished_batches.append(
-                SegmentBatch(self._first, self.last_index, self._term, self._period, self._changes, self._crc)
-            )
+            previous_mark = self._mark
+            if data := next((change.data for change in reversed(self._changes) if change.data), None):
+                self._mark = mark_of(data)
+            content = self._first, self.last_index, self._term, self._period, self._changes
+            self.finished_batches.append(SegmentBatch(*content, self._crc, previous_mark, self._mark))
         self._first, self._changes, self._size_bytes = self.last_index + 1, [], 0
         self._is_dirty = False
         if self._period is not None:

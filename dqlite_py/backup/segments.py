@@ -7,11 +7,14 @@ without entries only extends the covered period of an idle cluster.
 The name carries everything that listing, retention and planning need, so none of them reads or
 decrypts a file::
 
-    format 2: NODE-TERM+CRC+FROM_MS+SPAN_MS-CLUSTER-FIRST-LAST-UNIXTIME.changes[.age]
+    format 2: NODE[,MARKS]-TERM+CRC+FROM_MS+SPAN_MS-CLUSTER-FIRST-LAST-UNIXTIME.changes[.age]
     format 1: NODE-CLUSTER-FIRST-LAST-UNIXTIME.changes
 
 ``TERM`` and ``CRC`` are the term of entry ``LAST`` and the CRC-32 of its data, by which a server
 recognizes its own history; both are 0 if unknown. ``FROM_MS`` is 0 if no period is covered.
+``MARKS`` are the history marks (see ``history``) at entries ``FIRST - 1`` and ``LAST``. Version
+0.3.0 does not write them, and reads them as a part of ``NODE``.
+
 The content is the MessagePack list ``[format, header, entries]``, followed by its SHA-256. Each
 entry is ``[index, term, time, data]``. The header is the cluster id in format 1, and
 ``[cluster id, first, last, from_ms, until_ms]`` in format 2. In format 1, the time of an entry is
@@ -31,12 +34,13 @@ import msgpack
 
 from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients
+from dqlite_py.backup.history import UNKNOWN_MARK
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 
 SEGMENT_FORMAT: Final = 2
 _DIGEST_BYTES: Final = 32
 _NAME: Final = re.compile(
-    r"(?P<node>[^+]+?)"
+    r"(?P<node>[^+]+?)(?:,(?P<previous_mark>[0-9a-f]{8})(?P<last_mark>[0-9a-f]{8}))?"
     r"(?:-(?P<term>\d+)\+(?P<crc>[0-9a-f]{8})\+(?P<from>\d{1,14})\+(?P<span>\d{1,14}))?"
     r"-(?P<cluster>[0-9a-f]+)-(?P<first>\d+)-(?P<last>\d+)-(?P<time>\d{1,11})\.changes(?:\.age)?",
     re.ASCII,
@@ -80,6 +84,8 @@ class ArchiveSegment(NamedTuple):
     size_bytes: int
     has_commit_times: bool  # false in format 1
     last_crc: int = 0
+    previous_mark: int = UNKNOWN_MARK  # at ``first_index - 1``
+    last_mark: int = UNKNOWN_MARK
 
 
 class SegmentBatch(NamedTuple):
@@ -91,6 +97,8 @@ class SegmentBatch(NamedTuple):
     period: TimePeriod | None
     changes: Sequence[ArchivedEntry]
     last_crc: int = 0
+    previous_mark: int = UNKNOWN_MARK  # at ``first_index - 1``
+    last_mark: int = UNKNOWN_MARK
 
 
 def to_ms(unix_s: float) -> int:
@@ -108,8 +116,9 @@ def parse_name(name: str, size_bytes: int = 0) -> ArchiveSegment | None:
         return None
     period = TimePeriod(from_ms, from_ms + int(match["span"])) if from_ms else None
     source = unquote(match["node"]), int(match["cluster"], 16), int(match["term"] or 0)
-    has_commit_times, crc = match["term"] is not None, int(match["crc"] or "0", 16)
-    return ArchiveSegment(first, last, name, *source, period, int(match["time"]), size_bytes, has_commit_times, crc)
+    file = int(match["time"]), size_bytes, match["term"] is not None
+    crc, previous_mark, last_mark = (int(match[field] or "0", 16) for field in ("crc", "previous_mark", "last_mark"))
+    return ArchiveSegment(first, last, name, *source, period, *file, crc, previous_mark, last_mark)
 
 
 def write_segment(
@@ -120,8 +129,9 @@ def write_segment(
     Blocks; raises SnapshotRefused.
     """
     from_ms, until_ms = batch.period or (0, 0)
+    marks = f",{batch.previous_mark:08x}{batch.last_mark:08x}" if batch.previous_mark or batch.last_mark else ""
     name = (
-        f"{quote(node, safe='')}-{batch.last_term}+{batch.last_crc:08x}"
+        f"{quote(node, safe='')}{marks}-{batch.last_term}+{batch.last_crc:08x}"
         f"+{from_ms}+{until_ms - from_ms}"
         f"-{cluster_id:x}-{batch.first_index}-{batch.last_index}-{int(now_s) + 1}.changes"
     )

@@ -7,13 +7,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import permutations
 from typing import NamedTuple
 
-from dqlite_py.backup.inventory import BackupInventory, RecoveryWindow, Timeline, format_time
+from dqlite_py.backup.history import HistoryMismatch, WriteChain, marks_differ
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, RecoveryWindow, Timeline, format_time
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotRefused
-from dqlite_py.backup.timeline_reader import TimelineReader
+from dqlite_py.backup.timeline_reader import SegmentPart, TimelineReader
+from dqlite_py.replica.core import entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +163,14 @@ def _point(window: RecoveryWindow, unix_ms: int) -> str:
 
 
 # --- the index ------------------------------------------------------------------------------------
+class RecoveryPoint(NamedTuple):
+    """A log index, and the backup file that shows which history it belongs to, if one does."""
+
+    last_index: int
+    segment: ArchiveSegment | None = None
+    snapshot: ListedSnapshot | None = None
+
+
 class _Cut(NamedTuple):
     """The last log index that had been committed at the time to restore to.
 
@@ -171,34 +182,34 @@ class _Cut(NamedTuple):
     changes: Sequence[ArchivedEntry]  # without their data
 
 
-def index_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> int:
-    """Return the index of the last log entry that was committed at a time.
+def point_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> RecoveryPoint:
+    """Return the last log entry that was committed at a time.
 
     Raises SnapshotRefused if unknown.
     """
     timeline = reader.timeline
     covering = [s for s in timeline.segments if s.period and s.period.contains(unix_s)]
     cuts = [cut for segment in covering if (cut := _cut(reader, segment, unix_s)) is not None]
-    if any(_contradicts(earlier, later) for earlier in cuts for later in cuts):
+    if any(_contradicts(one, other) or _diverges(reader, one, other) for one, other in permutations(cuts, 2)):
         raise SnapshotRefused(
             reason=f"cannot recover {format_time(to_ms(unix_s))} from {reader.location}: the "
-            "cluster's clock was set back and showed that time twice. Choose another time, or use "
-            "--revision"
+            "cluster's clock was set back and showed that time twice, or a data directory was replaced by "
+            "an older copy. Choose another time, or use --revision"
         )
-    last = max((cut.last for cut in cuts), default=None)
+    best = max(cuts, key=lambda cut: cut.last, default=None)
     # A segment that could not be read may have contradicted the result.
     unread = set(covering) - {cut.segment for cut in cuts}
-    if last is not None and all(s.first_index - 1 <= last <= s.last_index for s in unread):
-        return last
-    if (index := _snapshot_of(timeline, unix_s)) is not None:
-        return index
+    if best is not None and all(s.first_index - 1 <= best.last <= s.last_index for s in unread):
+        return RecoveryPoint(best.last, segment=best.segment)
+    if (snapshot := _snapshot_of(timeline, unix_s)) is not None:
+        return RecoveryPoint(snapshot.origin.index, snapshot=snapshot)
     if (index := _index_by_archive_times(reader, unix_s)) is not None:
         warn(
             "these changes were archived by an older version, without commit times. The result "
             "lacks earlier writes if no archiving server was up to date at that time; --revision "
             "is exact"
         )
-        return index
+        return RecoveryPoint(index)
     raise unrecoverable_time_error(reader.location, [timeline], unix_s, _why_uncovered(reader, unix_s))
 
 
@@ -227,12 +238,19 @@ def _contradicts(earlier: _Cut, later: _Cut) -> bool:
     return following_ms < earlier.segment.period.until_ms - to_ms(COMMIT_TIME_PRECISION_S)
 
 
-def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
-    """Return the log index of the snapshot that was taken at exactly this time, or None."""
+def _diverges(reader: TimelineReader, earlier: _Cut, later: _Cut) -> bool:
+    """Return whether the history of ``later`` is known not to pass through the cut ``earlier``."""
+    part = next(reader.walk_back(later.segment, earlier.last), None) if earlier.last <= later.last else None
+    own = SegmentPart(earlier.segment, earlier.last)
+    return part is not None and marks_differ(reader.mark_at(part), reader.mark_at(own))
+
+
+def _snapshot_of(timeline: Timeline, unix_s: float) -> ListedSnapshot | None:
+    """Return the snapshot that was taken at exactly this time, or None."""
     for snapshot in reversed(timeline.snapshots):
         origin = snapshot.origin
         if snapshot.has_trusted_time and to_ms(unix_s) in (to_ms(origin.unix_time_s), int(origin.unix_time_s) * 1000):
-            return origin.index
+            return snapshot
     return None
 
 
@@ -260,7 +278,31 @@ def _index_by_archive_times(reader: TimelineReader, unix_s: float) -> int | None
         for segment in reader.timeline.segments
         if not segment.has_commit_times
     )
-    return last if is_followed else None
+    if last is None or not is_followed:
+        return None
+    _require_one_history(reader, last, unix_s)
+    return last
+
+
+def _require_one_history(reader: TimelineReader, last: int, unix_s: float) -> None:
+    """Raise SnapshotRefused if format 1 shows that the log was replaced between entry ``last`` and a time.
+
+    The version that wrote it skipped the new log's entries until they had passed the archive's end.
+    """
+    old = [segment for segment in reader.timeline.segments if not segment.has_commit_times]
+    ending = next((segment for segment in old if segment.last_index == last), None)
+    following = next((segment for segment in old if segment.first_index == last + 1), None)
+    if ending is None or following is None or unix_s <= ending.written_unix_s:
+        return
+    writes = WriteChain(ending.first_index - 1)
+    try:
+        for change in reader.read_log_entries(ending.first_index, following.last_index):
+            writes.add(change.log_index, entries.decode(change.data or b""))
+    except HistoryMismatch as error:
+        raise SnapshotRefused(
+            reason=f"cannot recover {format_time(to_ms(unix_s))} from {reader.location}: a data directory was replaced "
+            f"by an older copy after {ending.name} was written. Choose an earlier time, or a snapshot file"
+        ) from error
 
 
 def _why_uncovered(reader: TimelineReader, unix_s: float) -> str:

@@ -40,11 +40,13 @@ def verify_backups(
     for file, error in inventory.unreadable:
         yield VerificationResult(None, file.name, 0, 0, error.reason)
     for timeline in timelines:
-        yield from _verify_timeline(inventory.location, timeline, identities)
+        yield from _verify_timeline(inventory, timeline, identities)
 
 
-def _verify_timeline(location: str, timeline: Timeline, identities: AgeIdentities) -> Iterator[VerificationResult]:
-    reader = TimelineReader(location, timeline, identities, lambda _: None)
+def _verify_timeline(
+    inventory: BackupInventory, timeline: Timeline, identities: AgeIdentities
+) -> Iterator[VerificationResult]:
+    reader = TimelineReader(inventory, timeline, identities, lambda _: None)
     chains = timeline.segment_chains()
     for base, following in zip(timeline.snapshots, [*timeline.snapshots[1:], None], strict=False):
         last = next((chain.last_index for chain in chains if chain.continues_snapshot(base)), base.origin.index)

@@ -81,6 +81,9 @@ class FakeBackupMember:
         position = CLUSTER, self.applied_index, 1, self.now_s()
         return write_empty_snapshot(path, SnapshotOrigin("", *position, stale=stale, trigger=trigger))
 
+    async def work(self, _health: BackupHealth) -> None:
+        """Run beside the backup service. A subclass writes here."""
+
     def run_backups(self, config: SnapshotConfig, duration_s: float) -> DestinationHealth:
         """Run the backup service from noon for a virtual duration, and return its health."""
         health = BackupHealth()
@@ -93,14 +96,17 @@ class FakeBackupMember:
             clock: Any = SimpleNamespace(now_s=asyncio.get_running_loop().time, wall_s=self.now_s)
             service = BackupService(member, member, config, MemberConfig(name="n1"), clock, health)
             running = asyncio.ensure_future(service.run())
+            tasks = [running, asyncio.ensure_future(self.work(health))]
             await asyncio.wait([running], timeout=duration_s)
-            running.cancel()
-            await asyncio.wait([running])
-            if not running.cancelled():
-                running.result()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            for task in tasks:
+                if not task.cancelled():
+                    task.result()
 
         with pytest.MonkeyPatch.context() as patch:
-            for module in ("schedule", "claims", "archiver"):
+            for module in ("schedule", "claims", "archiver", "destination"):
                 patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
             run_virtual(main)
         return health.destinations[0]

@@ -158,7 +158,7 @@ class HistoryModel:
         )
         batch = frames.encode(FrameBatch(PAGE, len(after) // PAGE, pages))
         note = encode_kv_metadata(KvEntryMetadata(new.revision, 0, 0))
-        data = self._stamped(entries.encode_frames(ETCD, term, index - 1, note, batch))
+        data = self._stamped(entries.encode_frames(ETCD, term, old.last_write, note, batch))
         self.log.append(Entry(term, index, EntryKind.NORMAL, data))
         self.states.append(new)
         # Without a reliable stamp, the commit time is the middle between two samples.

@@ -1,0 +1,111 @@
+"""Real servers, of this version and of the releases, archive across a replaced data directory."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import zipfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import dqlite_py
+from dqlite_py.backup.inventory import BackupLister, format_time
+from dqlite_py.backup.segments import to_ms
+from dqlite_py.cli.main import main
+from jepsen.nodes import released
+from tests.backup.archives import moment_between_writes, wait_archived
+from tests.integration.test_upgrade_files import snapshot_command
+from tests.kit.processes import Cluster, eventually
+from tests.kit.products import Dqlite, Options
+from tests.kit.released import released_server
+
+pytestmark = pytest.mark.process
+REPOSITORY = Path(dqlite_py.__file__).parent.parent
+
+
+def execute(cluster: Cluster, statement: str) -> None:
+    url = f"dqlite://{cluster.endpoints[0]}/shop?create=true"
+    with closing(dqlite_py.connect(url, autocommit=True)) as connection:
+        connection.execute(statement)
+
+
+def rows_in(snapshot: Path) -> list[str]:
+    with zipfile.ZipFile(snapshot) as archive:
+        path = archive.extract("sql/shop.sqlite", snapshot.parent)
+    with closing(sqlite3.connect(path)) as database:
+        return [name for (name,) in database.execute("SELECT name FROM item")]
+
+
+def restart_after_copying(cluster: Cluster, copies: Path, *, restores: bool) -> None:
+    for member in cluster.members:
+        assert member.terminate() == 0
+    for member in cluster.members:
+        data, copy = member.address.data_dir, copies / member.name
+        if restores:
+            shutil.rmtree(data)
+        shutil.copytree(*((copy, data) if restores else (data, copy)), ignore=shutil.ignore_patterns("*.tmp"))
+        member.start(wait=False)
+    for member in cluster.members:
+        member.wait_ready()
+
+
+@pytest.mark.parametrize(
+    ("release", "size"),
+    [
+        ("", 1),
+        pytest.param("", 3, marks=pytest.mark.long),
+        pytest.param(released.THIRD, 1, marks=pytest.mark.long),
+        pytest.param(released.SECOND, 1, marks=pytest.mark.long),
+    ],
+)
+def test_each_history_is_recovered_from_its_own_snapshot(tmp_path: Path, release: str, size: int) -> None:
+    place, out = tmp_path / "backup", tmp_path / "out.zip"
+    product, source = (released_server(release), released.source(release)) if release else (Dqlite(), REPOSITORY)
+    options = Options(extra=(f"--snapshot-dir={place}", "--snapshot-changes=200ms"))
+    with Cluster(product, size, options=options) as cluster:
+        first = cluster.start().members[0]
+        save = ("save", f"--dir={place}", f"--endpoints={cluster.endpoints[0]}")
+        execute(cluster, "CREATE TABLE item (name TEXT)")
+        wait_archived(first, place)
+        snapshot_command(source, *save, "--name=common")
+        restart_after_copying(cluster, tmp_path, restores=False)
+        execute(cluster, "INSERT INTO item VALUES ('abandoned')")
+        for number in range(10):
+            first.client.put(b"key", b"%d" % number)
+        wait_archived(first, place)
+        before = moment_between_writes()
+        first.client.put(b"key", b"last")
+        wait_archived(first, place)
+        restart_after_copying(cluster, tmp_path, restores=True)
+        execute(cluster, "INSERT INTO item VALUES ('current')")
+        first.client.put(b"key", b"0")  # the same last write as at this index of the other history
+        snapshot_command(source, *save, "--name=later")
+        if not release:
+            eventually(lambda: list(place.glob("*.forked")), "the fork marker")
+    (later,) = (one for one in BackupLister(str(place)).list().snapshots() if one.file.name.startswith("later"))
+    rewind = ["snapshot", "rewind", str(out), f"--dir={place}"]
+    assert main([*rewind, f"--until={before}"]) == 0
+    assert rows_in(out) == ["abandoned"]
+    assert main([*rewind, f"--until={format_time(to_ms(later.origin.unix_time_s))}"]) == 0
+    assert rows_in(out) == ["current"]
+    assert main(rewind) == 1
+    assert main(["snapshot", "verify", f"--dir={place}"]) == 1
+
+
+@pytest.mark.long
+def test_the_previous_release_replays_segments_with_history_marks(tmp_path: Path) -> None:
+    place, out = tmp_path / "backup", tmp_path / "out.zip"
+    with Cluster(
+        Dqlite(), 1, options=Options(extra=(f"--snapshot-dir={place}", "--snapshot-changes=200ms"))
+    ) as cluster:
+        (member,) = cluster.start().members
+        eventually(lambda: list(place.glob("*.zip")), "a base snapshot")
+        execute(cluster, "CREATE TABLE item AS SELECT 'first' AS name")
+        until = moment_between_writes()
+        execute(cluster, "INSERT INTO item VALUES ('second')")
+        wait_archived(member, place)
+    assert list(place.glob("n1,*.changes"))
+    snapshot_command(released.source(released.THIRD), "rewind", out, f"--dir={place}", f"--until={until}")
+    assert rows_in(out) == ["first"]
