@@ -258,7 +258,7 @@ def test_a_slow_deletion_times_out_nowhere_and_delays_no_read(tmp_path: Path) ->
     async def scene(cluster: SimCluster) -> None:
         leader = await fill(cluster)
         slow_down(leader, "writer", 2.0)  # for the deletion, and for each of its parts
-        deleting = asyncio.ensure_future(delete(leader))
+        deleting = asyncio.ensure_future(delete(others_than(cluster, leader)[0]))
         await parts_applied(cluster, deleting, 5)
         queued = asyncio.ensure_future(delete(leader, "revoke"))
         async with asyncio.timeout(0.5):

@@ -35,6 +35,8 @@ from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarde
 from dqlite_py.replica.write.leadership import Leadership
 
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
+# For a forwarded deletion of any number of keys. The leader still limits the wait before it runs.
+_LONG_WRITE_TIMEOUT_S = 3600.0
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
 
@@ -127,7 +129,8 @@ class LeaderRouter:
             return self._submit(command, command.size_bytes, deadline_s)
         if leader_id == 0:
             raise NoLeader
-        return self.forwarder.forward(leader_id, command, max(0.0, deadline_s - self._clock.now_s()))
+        timeout_s = _LONG_WRITE_TIMEOUT_S if command.may_run_long else max(0.0, deadline_s - self._clock.now_s())
+        return self.forwarder.forward(leader_id, command, timeout_s)
 
     def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
