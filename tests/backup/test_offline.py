@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from contextlib import closing
 from pathlib import Path
@@ -10,20 +11,24 @@ import pytest
 
 from dqlite_py.backup import offline
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, open_immutable
+from dqlite_py.cli.main import main
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import HardState
 from dqlite_py.system.disk import OsDisk
-from jepsen.nodes.released import FIRST, SECOND
+from jepsen.nodes.released import FIRST, SECOND, THIRD
 from tests.backup.test_disasters import database
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Options
 from tests.kit.released import released_server
 
 pytestmark = pytest.mark.process
 LONG = pytest.mark.long
+WARNING_PREFIX = "dqlite-py: "
 
 
 def files_of(directory: Path) -> dict[Path, tuple[int, bytes]]:
@@ -71,6 +76,79 @@ def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(tmp_path: Path, s
     expected = [(value,) for value in values]
     assert rows_in(path, "etcd", "SELECT value FROM revisions ORDER BY key") == expected
     assert rows_in(path, "app", "SELECT value FROM t") == expected
+
+
+@pytest.mark.parametrize(
+    ("size", "stop", "release"),
+    [
+        (2, "kill", ""),
+        pytest.param(2, "terminate", "", marks=LONG),
+        pytest.param(3, "kill", "", marks=LONG),
+        pytest.param(2, "terminate", THIRD, marks=LONG),
+        pytest.param(3, "kill", SECOND, marks=LONG),
+    ],
+)
+def test_the_snapshot_of_every_member_has_the_writes_that_it_served(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], size: int, stop: str, release: str
+) -> None:
+    seed = random.randrange(1 << 32)
+    print("seed", seed)
+    rng = random.Random(seed)
+    values = [rng.randbytes(rng.randrange(1, 9000)) for _ in range(rng.randrange(1, 25))]
+    with Cluster(released_server(release) if release else Dqlite(), size) as cluster:
+        members = cluster.start().members
+        with closing(database(cluster, "app", create=True, autocommit=True)) as app:
+            app.execute("CREATE TABLE t(value)")
+            for number, value in enumerate(values):
+                app.execute("INSERT INTO t VALUES(?)", (value,))
+                rng.choice(members).client.put(b"%03d" % number, value)
+        for member in members:
+            assert member.client.get(b"%03d" % (len(values) - 1)) == values[-1]
+        for member in rng.sample(members, size):
+            getattr(member, stop)()
+        for member in members:
+            path = str(tmp_path / f"{member.address.name}.zip")
+            capsys.readouterr()
+            assert main(["snapshot", "save", path, f"--data-dir={member.address.data_dir}", "-o", "json"]) == 0
+            printed = capsys.readouterr()
+            (row,) = json.loads(printed.out)
+            assert rows_in(path, "etcd", "SELECT value FROM revisions ORDER BY key") == [(one,) for one in values]
+            assert rows_in(path, "app", "SELECT value FROM t") == [(one,) for one in values]
+            assert row["stale"] is (size > 2)
+            assert f"index {row['index']}" in printed.err
+            assert main(["snapshot", "restore", path, f"--data-dir={path}.restored"]) == 0
+            assert WARNING_PREFIX not in printed.err + capsys.readouterr().err
+
+
+def test_an_orderly_stop_records_what_was_committed(tmp_path: Path) -> None:
+    with Cluster(size=2) as cluster:
+        cluster.start()
+        leader = cluster.wait_leader()
+        (follower,) = (member for member in cluster.members if member is not leader)
+        follower.client.put(b"key", b"acknowledged")
+        follower.terminate()
+        with pytest.raises(RpcFailed):
+            leader.client.put(b"key", b"without a quorum", timeout_s=0.5)
+        leader.kill()
+        confirmed, unconfirmed = (
+            offline.save_offline_snapshot(str(member.address.data_dir), str(tmp_path / "offline.zip")).origin
+            for member in (follower, leader)
+        )
+    assert confirmed.unconfirmed_entries == 0
+    assert unconfirmed.index - unconfirmed.unconfirmed_entries <= confirmed.index
+
+
+@LONG
+def test_the_snapshot_of_a_removed_member_comes_with_a_warning(tmp_path: Path) -> None:
+    warnings: list[str] = []
+    with Cluster(size=2) as cluster:
+        kept, removed = cluster.start().members
+        kept.client.call(rpc.MemberRemoveRequest(ID=removed.client.status().header.member_id))
+        removed.wait_exit()
+        path = str(tmp_path / "offline.zip")
+        manifest = offline.save_offline_snapshot(str(removed.address.data_dir), path, warn=warnings.append)
+    assert manifest.origin.stale
+    assert len(warnings) == 1
 
 
 def test_the_only_voter_has_committed_its_whole_log(tmp_path: Path) -> None:
