@@ -582,6 +582,9 @@ class LearnerPromoter:
                 tasks.create_task(self._check_learner(member, self._learners[member.id]))
 
     async def _check_learner(self, member: Member, state: _LearnerState) -> None:
+        if member.is_leaving:
+            await self._remove(member, "its removal had been interrupted")
+            return
         is_alive = await ping_member(self._replica, member.id)
         now_s = asyncio.get_running_loop().time()
         if is_alive:
@@ -592,7 +595,8 @@ class LearnerPromoter:
             blocker = "it is still starting" if is_alive else "it has not connected yet"
             is_abandoned = now_s - state.last_seen_s >= self._abandoned_after_s
             if is_abandoned and member.is_self_joined:
-                await self._remove_abandoned(member)
+                reason = f"it never finished joining and was unreachable for {self._abandoned_after_s:g} s"
+                await self._remove(member, reason)
                 return
         elif not is_alive:
             blocker = "it is unreachable"
@@ -617,12 +621,13 @@ class LearnerPromoter:
         audit.log_event("member.promote", member=f"{member.id:x}")
         return ""
 
-    async def _remove_abandoned(self, member: Member) -> None:
-        reason = f"it never finished joining and was unreachable for {self._abandoned_after_s:g} s"
+    async def _remove(self, member: Member, reason: str) -> None:
         try:
             await self._replica.remove_member(member.id)
+        except errors.MemberNotFound:
+            return  # a request that was still running has removed it
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
-            log.info("cannot remove an abandoned learner", extra=_log_fields(member, str(error)))
+            log.info("cannot remove a learner", extra=_log_fields(member, str(error)))
         else:
             log.warning("learner removed", extra=_log_fields(member, reason))
             audit.log_event("member.remove", member=f"{member.id:x}")

@@ -240,7 +240,7 @@ def portable_member_record(member: Member) -> list[object]:
     """Return a member's record as a list of plain values, in the form that every release can read
     in a join response.
 
-    The flags ``stays_learner``, ``is_self_joined`` and ``is_witness`` are cleared. With them,
+    The flags ``stays_learner``, ``is_self_joined``, ``is_witness`` and ``is_leaving`` are cleared. With them,
     earlier releases would compute a different HMAC for the response.
     """
-    return pack_member(replace(member, stays_learner=False, is_self_joined=False, is_witness=False))
+    return pack_member(replace(member, stays_learner=False, is_self_joined=False, is_witness=False, is_leaving=False))

@@ -247,6 +247,13 @@ _NO_VOTERS: Final = JointConfig()
 
 
 # --- configurations ---------------------------------------------------------------------------
+def ends_vote_of(entry: Entry, member_id: int) -> bool:
+    """Return whether ``entry`` is a single membership change that removes or demotes a member."""
+    change = decode_conf_change(entry)
+    kinds = ConfChangeKind.REMOVE_NODE, ConfChangeKind.ADD_LEARNER_NODE
+    return isinstance(change, ConfChange) and change.node_id == member_id and change.kind in kinds
+
+
 @dataclass(frozen=True, slots=True)
 class Configuration:
     """The voters and learners of a cluster.

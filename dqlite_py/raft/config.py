@@ -118,6 +118,8 @@ class RawNodeConfig:
     # etcd-io/raft does. The only empty entries are then those that begin a term.
     drop_rejected_conf_changes: bool = False
     step_down_on_removal: bool = False
+    # Report the applied index in vote responses; see ``election.learn_commit_from_voter``.
+    commit_in_vote_responses: bool = False
     is_witness: bool = False
     trace: Callable[[TraceEvent], None] | None = None
 

@@ -34,7 +34,9 @@ def start_election(raft: RaftState, campaign: CampaignType) -> None:
     """
     if raft.role is Role.LEADER:
         raft.trace("ignoring MsgHup because already leader")
-    elif not raft.is_promotable():
+        return
+    _commit_superseded_conf_changes(raft)
+    if not raft.is_promotable():
         raft.trace("is unpromotable")
     elif raft.log.has_unapplied_conf_change():
         raft.trace("has pending configuration changes")
@@ -43,6 +45,41 @@ def start_election(raft: RaftState, campaign: CampaignType) -> None:
         # Without a pre-vote round, voters cannot report that they may have lost votes.
         raft.needs_term_floor = campaign is CampaignType.ELECTION
         _request_votes(raft, campaign)
+
+
+def _commit_superseded_conf_changes(raft: RaftState) -> None:
+    """Commit every membership change in the log that a later one follows.
+
+    A leader appends a change only after it has applied the previous one. This member may have lost
+    that commit index in a crash. Its configuration would then be two changes behind, and its quorum
+    need not overlap with the current one.
+    """
+    changes = raft.log.uncommitted_conf_changes()
+    if len(changes) > 1 and not raft.config.disable_conf_change_validation:
+        raft.log.commit_to(changes[-2].index)
+
+
+def learn_commit_from_voter(raft: RaftState, response: Message) -> None:
+    """Commit the membership changes that the sender of a vote response has applied.
+
+    Without a leader, this is the only way to learn that a vote is no longer needed. The response
+    names a committed entry by ``commit`` and ``log_term``, which holds in any term. A candidate
+    that learns of a change ends its campaign, because it counts votes of an outdated configuration.
+    """
+    log = raft.log
+    if raft.role is Role.LEADER or not log.matches_term(response.commit, response.log_term):
+        return
+    applied_there = [entry.index for entry in log.uncommitted_conf_changes() if entry.index <= response.commit]
+    if applied_there:
+        log.commit_to(applied_there[-1])
+        raft.become_follower(raft.term, raft.leader_id)
+
+
+def _applied_position(raft: RaftState, request: Message) -> tuple[int, int]:
+    """Return the index and term of the last applied entry that a candidate may have, or zeros."""
+    index = min(raft.log.applied, request.index)
+    term = raft.log.term_or_zero(index) if raft.config.commit_in_vote_responses else 0
+    return (index, term) if term else (0, 0)
 
 
 def handle_timeout_now(raft: RaftState, message: Message) -> None:
@@ -93,7 +130,9 @@ def handle_vote_request(raft: RaftState, message: Message) -> None:
         or (is_pre_vote and message.term > raft.term)
     )
     granted = may_vote and raft.log.is_up_to_date(message.index, message.log_term)
+    granted = granted and not _is_better_candidate(raft, message)
     trace_vote(raft, "cast" if granted else "rejected", message)
+    applied_index, applied_term = _applied_position(raft, message)
     # A granted pre-vote carries the requested term. A rejection carries this member's term, so that
     # an outdated candidate learns it.
     raft.messages_after_append.append(
@@ -102,6 +141,8 @@ def handle_vote_request(raft: RaftState, message: Message) -> None:
             to=message.from_,
             from_=raft.id,
             term=message.term if granted else raft.term,
+            log_term=applied_term,
+            commit=applied_index,
             reject=not granted,
             context=MAY_HAVE_LOST_VOTES_CONTEXT if is_pre_vote and raft.may_have_forgotten_own_votes else b"",
         )
@@ -111,6 +152,12 @@ def handle_vote_request(raft: RaftState, message: Message) -> None:
         raft.vote = message.from_
     elif not granted and raft.config.is_witness:
         campaign_for_lagging_candidate(raft, message)
+
+
+def _is_better_candidate(raft: RaftState, request: Message) -> bool:
+    """Return whether this member could be elected instead of a candidate that is about to lose its vote."""
+    has_same_log = (request.index, request.log_term) == (raft.log.last, raft.log.last_term)
+    return has_same_log and raft.is_promotable() and raft.is_losing_vote(request.from_)
 
 
 def trace_vote(raft: RaftState, outcome: str, request: Message) -> None:

@@ -299,7 +299,12 @@ def _try_commit(raft: RaftState) -> bool:
 
     Entries of earlier terms are committed only together with an entry of the current term, because
     they could still be overwritten even if a quorum has them (dissertation 3.6.2, figure 3.7).
+
+    A leader that was elected with its own removal or demotion in its log leaves the commit to its
+    successor. Otherwise it might be the only member that ever learns of the commit.
     """
+    if raft.is_leaving:
+        return False
     progress = raft.progress
     voters = raft.configuration.voters
     log = raft.log

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from dqlite_py.raft.config import LogReader
 from dqlite_py.raft.errors import EntryUnavailable, LogCompacted, RaftInvariantBroken
@@ -314,15 +314,20 @@ class RaftLog:
 
     def has_unapplied_conf_change(self) -> bool:
         """Return whether a membership change is committed but not applied."""
-        lo, hi = self.applied + 1, self.committed + 1
+        lo = self.applied + 1
         if self.snapshot is not None:  # pragma: no cover - concurrent snapshot
             lo = max(lo, self.snapshot.index + 1)
+        return any(self._conf_changes(lo, self.committed + 1))
+
+    def uncommitted_conf_changes(self) -> list[Entry]:
+        """Return the membership changes after the commit index, oldest first."""
+        return list(self._conf_changes(self.committed + 1, self.last + 1))
+
+    def _conf_changes(self, lo: int, hi: int) -> Iterator[Entry]:
         while lo < hi:
             entries = self.slice(lo, hi, _SCAN_BYTES)
-            if any(entry.kind is not EntryKind.NORMAL for entry in entries):
-                return True
+            yield from (entry for entry in entries if entry.kind is not EntryKind.NORMAL)
             lo += len(entries)
-        return False
 
 
 def limit_size(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:

@@ -17,6 +17,7 @@ from dqlite_py.raft.election import (
     CampaignType,
     handle_timeout_now,
     handle_vote_request,
+    learn_commit_from_voter,
     start_election,
     trace_vote,
 )
@@ -56,6 +57,7 @@ from dqlite_py.raft.state import RaftState
 from dqlite_py.raft.witness import check_voter_is_catching_up, transfer_to_best_voter
 
 _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
+_VOTE_RESPONSES = frozenset({MessageKind.VOTE_RESP, MessageKind.PRE_VOTE_RESP})
 _Handlers = dict[MessageKind, Callable[["RawNode", Message], None]]
 
 
@@ -172,11 +174,11 @@ class RawNode(RaftState):
                 check_quorum(self)
             # A transfer that takes this long has failed; proposals are accepted again.
             self.lead_transferee = 0
-            if self.config.is_witness and self.role is Role.LEADER and not check_voter_is_catching_up(self):
+            if self.is_interim_leader and not check_voter_is_catching_up(self):
                 self.trace("stepped down since nobody can take over")
                 self.become_follower(self.term, 0)
             leave_joint_if_due(self)
-        if self.config.is_witness and self.role is Role.LEADER:
+        if self.is_interim_leader:
             transfer_to_best_voter(self)
         if self.role is Role.LEADER and self.heartbeat_elapsed >= self.config.heartbeat_tick:
             self.heartbeat_elapsed = 0
@@ -241,6 +243,8 @@ class RawNode(RaftState):
                 raise LocalMessageFromPeer(f"{name} of term {term} from {sender}")
             if kind in RESPONSE_KINDS and sender not in self.progress and sender != self.id:
                 raise PeerNotFound(f"{sender:x} is not in the configuration")
+            if kind in _VOTE_RESPONSES and message.commit:
+                learn_commit_from_voter(self, message)
         if term and term != self.term:
             if term < self.term:
                 self._handle_lower_term(message)

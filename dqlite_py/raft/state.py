@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from dqlite_py.raft.confchange import Configuration, ConfigurationChanger, ProgressMap
+from dqlite_py.raft.confchange import Configuration, ConfigurationChanger, ProgressMap, ends_vote_of
 from dqlite_py.raft.config import RawNodeConfig, TraceEvent
 from dqlite_py.raft.errors import ProposalDropped, RaftInvariantBroken
 from dqlite_py.raft.log import RaftLog
@@ -60,6 +60,7 @@ class RaftState:
         self.needs_term_floor = False  # see ``become_candidate``
         self.term_floor = 0  # see ``RawNode.tick``
         self.diverged_peers: set[int] = set()  # peers that sent impossible messages in this term
+        self.is_leaving = False  # this leader was elected with its own removal or demotion in its log
         self.successor_match = 0  # see ``witness.check_voter_is_catching_up``
         self.votes: dict[int, bool] = {}
         self.pending_reads = PendingReads()
@@ -117,6 +118,15 @@ class RaftState:
         own = self.progress.get(self.id)
         return own is not None and not own.is_learner and self.log.snapshot is None
 
+    @property
+    def is_interim_leader(self) -> bool:
+        """Whether this member leads only until another voter has caught up and can take over."""
+        return self.role is Role.LEADER and (self.config.is_witness or self.is_leaving)
+
+    def is_losing_vote(self, member_id: int) -> bool:
+        """Return whether the log's last membership change is uncommitted, and removes or demotes a member."""
+        return any(ends_vote_of(entry, member_id) for entry in self.log.uncommitted_conf_changes()[-1:])
+
     def has_committed_in_term(self) -> bool:
         """Return whether an entry of the current term has been committed."""
         return self.log.term_or_zero(self.log.committed) == self.term
@@ -133,6 +143,7 @@ class RaftState:
         self._draw_election_timeout()
         self.votes = {}
         self.diverged_peers = set()
+        self.is_leaving = False
         self.successor_match = 0
         self.has_unsent_commit = False
         self.pending_conf_index = 0
@@ -204,7 +215,8 @@ class RaftState:
         """Become the leader of the current term, and append an empty entry (dissertation 6.4).
 
         Membership changes are refused until all earlier entries are applied, because one of them
-        may be a membership change.
+        may be a membership change. If one of them ends this member's vote, it commits nothing and
+        transfers leadership; see "Removing a voter" in DESIGN.md.
         """
         if self.role is Role.FOLLOWER:  # pragma: no cover - defensive
             raise RaftInvariantBroken("a follower cannot become leader")
@@ -215,6 +227,7 @@ class RaftState:
         own = self.progress[self.id]
         own.become_replicate()
         own.recent_active = True
+        self.is_leaving = self.is_losing_vote(self.id)
         self.pending_conf_index = self.log.last
         self.term_start_index = self.log.last + 1
         self.append_entries((Entry(0, 0),))

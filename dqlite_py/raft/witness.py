@@ -1,7 +1,7 @@
 """Elections on a witness, a voter that stores the log but has no state machine.
 
 A witness campaigns and leads only to bring another voter up to date. The section "Witnesses" in
-DESIGN.md has the rules.
+DESIGN.md has the rules. A leader that is being removed hands over in the same way.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def campaign_for_lagging_candidate(raft: RaftState, request: Message) -> None:
 
 
 def transfer_to_best_voter(raft: RaftState) -> None:
-    """As a leading witness, transfer leadership to the active voter with the most entries.
+    """As an interim leader, transfer leadership to the active voter with the most entries.
 
     Call this on every tick.
     """
@@ -38,12 +38,11 @@ def transfer_to_best_voter(raft: RaftState) -> None:
 
 
 def check_voter_is_catching_up(raft: RaftState) -> bool:
-    """Return whether another voter is catching up while this witness is the leader.
+    """Return whether another voter is catching up while this member is the interim leader.
 
-    A witness has no state machine. It leads only until another voter has caught up and can take
-    over. The result is True if the most up-to-date other voter has acknowledged more entries since
-    the last call. Without such progress, the witness only keeps the others from electing a leader.
-    Call this once per election timeout.
+    The result is True if the most up-to-date other voter has acknowledged more entries since the
+    last call. Without such progress, an interim leader only keeps the others from electing a
+    leader. Call this once per election timeout.
     """
     matched = max(_voter_matches(raft).values(), default=0)
     before, raft.successor_match = raft.successor_match, matched

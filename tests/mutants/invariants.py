@@ -567,12 +567,18 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_removal_that_took_effect_is_known_after_a_crash",
                 "test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",
                 "test_an_overwritten_removal_does_not_withhold_the_commit_index",
+                "test_a_cluster_shrinks_to_one_voter_under_message_loss",
             ),
             (
                 "removal-told-before-it-is-durable",
                 "removal-never-told-again",
                 "removals-forgotten-at-a-start",
                 "replaced-removal-held-back-for-ever",
+                "shrinking-without-a-demotion",
+                "shrinking-leader-commits-its-own-removal",
+                "shrinking-member-wins-against-an-equal-log",
+                "shrinking-without-commits-in-votes",
+                "shrinking-candidate-two-changes-behind",
             ),
         ),
         Invariant(

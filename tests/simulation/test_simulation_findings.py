@@ -6,7 +6,6 @@ import asyncio
 import errno
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
@@ -200,8 +199,23 @@ def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
     driver.persist_commit_index_retrying = lose_power  # type: ignore[method-assign]
 
 
+async def _elect(cluster: SimCluster, member: SimReplica) -> None:
+    """Make ``member`` campaign until it wins, as if its election timeout were the shortest."""
+
+    def campaign() -> bool:
+        if member.raw.role in (Role.FOLLOWER, Role.PRE_CANDIDATE):
+            member.raw.campaign()
+            member.driver.schedule_outputs()
+        return member.raw.role is Role.LEADER
+
+    await cluster.wait_for(campaign, f"{member.name} is elected")
+
+
+@pytest.mark.parametrize("campaigns_of_the_leaving", [0, 8])
 @pytest.mark.parametrize("crashes", [1, 2])
-def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(tmp_path: Path, crashes: int) -> None:
+def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
+    tmp_path: Path, crashes: int, campaigns_of_the_leaving: int
+) -> None:
     """The member stops when it learns. A leader that forgot would wait for its vote forever."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -214,22 +228,24 @@ def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
         for crash in range(crashes):
             if crash:
                 _lose_power_at_the_next_commit_index(leader)
-                await gone.crash()
-                await gone.start()
-            with patch.object(gone.driver, "tick"):  # so that it votes, but never campaigns
-                await leader.stopped.wait()
-            assert leader.raw.role is Role.LEADER
+                await _elect(cluster, leader)
+            await leader.stopped.wait()
             assert leader.commit_index > leader.driver.durable_commit
             await leader.crash()
             assert not gone.is_removed
+            assert not gone.raw.is_learner
+            await gone.crash()
             await leader.start()
-        await gone.crash()
-        await gone.start()
-        with patch.object(gone.driver, "tick"):  # the other member must become the leader
-            await asyncio.wait_for(gone.replica.wait_removed(), 20)
+            await gone.start()
+        for _ in range(campaigns_of_the_leaving):
+            gone.raw.campaign()
+            gone.driver.schedule_outputs()
+            await asyncio.sleep(0.1)
+        await cluster.wait_for(lambda: leader.replica.is_leader, "the one that is left leads")
+        await leader.replica.remove_member(gone.number)
+        await asyncio.wait_for(gone.replica.wait_removed(), 0.5)
         await gone.crash()
         cluster.members.remove(gone)
-        await cluster.wait_for(lambda: leader.replica.is_leader, "the one that is left leads")
         assert await get(leader, b"k") == b"x"
         await put(leader, b"after")
         await removing

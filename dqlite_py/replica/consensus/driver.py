@@ -373,10 +373,10 @@ class RaftDriver:
     def _send(self, message: Message) -> None:
         """Send a Raft message, without revealing a member's removal too early.
 
-        A removed member stops when it learns that its removal is committed. If the sender then
-        crashed and forgot the commit, it would wait forever for that member's vote in a cluster of
-        two. So the commit index in the message is capped just below the removal, until the sender
-        has stored a commit index that covers it.
+        A removed member stops when it learns that its removal is committed, and a demoted one no
+        longer campaigns. If the sender then crashed and forgot the commit, a cluster of two could
+        stay without a leader. So the commit index in the message is capped just below the change,
+        until the sender has stored a commit index that covers it.
         """
         if self._removals and message.commit >= self._removals[0]:
             self._withheld[message.to] = message

@@ -66,7 +66,11 @@ def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberCha
             return catalog
         # An update never changes these fields, and a leader of an older release omits them.
         member = replace(
-            member, stays_learner=known.stays_learner, is_self_joined=known.is_self_joined, is_witness=known.is_witness
+            member,
+            stays_learner=known.stays_learner,
+            is_self_joined=known.is_self_joined,
+            is_witness=known.is_witness,
+            is_leaving=known.is_leaving,
         )
     return catalog.with_member(member)
 
@@ -118,15 +122,16 @@ def validate_promote(catalog: Catalog, member_id: int, reachable: Callable[[int]
     return member
 
 
-def validate_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> None:
-    """Raise etcd's error if the member must not be removed."""
+def validate_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> Member:
+    """Return the member's record, or raise etcd's error if it must not be removed."""
     member = catalog.member(member_id)
     if member is None:
         raise MemberNotFound
     if member.is_learner:
-        return
+        return member
     rest = [m for m in catalog.members if not m.is_learner and m.id != member_id]
     _check_majority(len(rest), started=sum(_has_started(m) for m in rest), reachable=sum(reachable(m.id) for m in rest))
+    return member
 
 
 def _check_majority(voters: int, *, started: int, reachable: int) -> None:
@@ -143,6 +148,7 @@ def _has_started(member: Member) -> bool:
 
 
 _SCAN_BYTES: Final = 4 << 20
+_MAY_END_A_VOTE: Final = (ConfChangeKind.REMOVE_NODE, ConfChangeKind.ADD_LEARNER_NODE)
 
 
 def has_member_change(applies: Sequence[Message]) -> bool:
@@ -155,11 +161,11 @@ def has_member_change(applies: Sequence[Message]) -> bool:
 
 
 def may_remove_member(entry: Entry) -> bool:
-    """Return whether an entry may remove a member, which includes ending a joint configuration."""
+    """Return whether an entry may remove or demote a member, which includes ending a joint configuration."""
     if entry.kind is EntryKind.NORMAL:
         return False
     change = decode_conf_change(entry)
-    return not isinstance(change, ConfChange) or change.kind is ConfChangeKind.REMOVE_NODE
+    return not isinstance(change, ConfChange) or change.kind in _MAY_END_A_VOTE
 
 
 def uncommitted_removal_indexes(storage: RaftStorage, commit: int) -> list[int]:

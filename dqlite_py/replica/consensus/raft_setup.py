@@ -31,6 +31,7 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         disable_proposal_forwarding=True,
         drop_rejected_conf_changes=True,  # an empty entry would abort a multi-part transaction
         step_down_on_removal=True,
+        commit_in_vote_responses=True,
         is_witness=is_witness,
     )
 

@@ -89,23 +89,38 @@ class MembershipChanger:
     async def remove(self, member_id: int) -> None:
         """Remove a member. Its id is never reused.
 
+        A voter is demoted to a learner first, because a removed member stops, and the others need
+        its vote until they know that it has none ("Removing a voter" in raft/DESIGN.md). Once the
+        demotion is committed, the removal goes ahead even if this call fails: ``LearnerPromoter``
+        finishes it.
+
         A leader that is asked to remove itself transfers leadership and raises NotLeader, so that
-        the request goes to the next leader. Otherwise it would stop as soon as its removal commits,
-        and in a cluster of two the other member could neither learn of the commit nor win an
-        election.
+        the request goes to the next leader.
         """
         active = await self._confirm_remaining_voters(member_id)
 
         def is_available(voter: int) -> bool:
             return voter in active and self._is_reachable(voter)
 
-        def check() -> None:
-            validate_remove(self._catalog(), member_id, is_available)
+        async with self._change_lock:
+            self._require_serving()
+            member = validate_remove(self._catalog(), member_id, is_available)
             if member_id == self._env.member_id:
                 self._begin_transfer(is_available)
                 raise NotLeader
+            if member.is_learner:
+                await self._commit(ConfChangeKind.REMOVE_NODE, member_id, None)
+            else:
+                await self._demote_and_remove(member)
 
-        await self._change(ConfChangeKind.REMOVE_NODE, member_id, check, "")
+    async def _demote_and_remove(self, voter: Member) -> None:
+        await self._commit(ConfChangeKind.ADD_LEARNER_NODE, voter.id, replace(voter, is_learner=True, is_leaving=True))
+        await self._wait_until(lambda: not self._raft.has_pending_conf_change)
+        try:
+            self._require_serving()
+            await self._commit(ConfChangeKind.REMOVE_NODE, voter.id, None)
+        except (NotLeader, ConfChangeInProgress):  # a refusal would claim that nothing has changed
+            raise LeaderChanged from None
 
     async def promote(self, member_id: int) -> None:
         """Promote a learner to a voter, once it has caught up with the log."""
@@ -234,34 +249,38 @@ class MembershipChanger:
     def _is_reachable(self, member_id: int) -> bool:
         return member_id == self._env.member_id or member_id in self._transport.connected_peers()
 
-    async def _change(
-        self, kind: ConfChangeKind, node_id: int, check: Callable[[], Member | None], token_id: str
-    ) -> None:
+    def _require_serving(self) -> None:
+        if not self._leadership.is_serving:
+            raise NotLeader
+
+    async def _change(self, kind: ConfChangeKind, node_id: int, check: Callable[[], Member], token_id: str) -> None:
         """Validate a change, propose it and wait until it is applied. Changes run one at a time."""
         async with self._change_lock:
-            if not self._leadership.is_serving:
-                raise NotLeader
-            member = check()
-            request_id = self._env.random.randbytes(_REQUEST_ID_BYTES)
-            context = encode_change_context(MemberChangeContext(request_id, member, token_id))
-            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting[request_id] = done
+            self._require_serving()
+            await self._commit(kind, node_id, check(), token_id)
+
+    async def _commit(self, kind: ConfChangeKind, node_id: int, member: Member | None, token_id: str = "") -> None:
+        """Propose a validated change and wait until it is applied. The caller holds the change lock."""
+        request_id = self._env.random.randbytes(_REQUEST_ID_BYTES)
+        context = encode_change_context(MemberChangeContext(request_id, member, token_id))
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[request_id] = done
+        try:
+            if self._raft.has_pending_conf_change:
+                raise ConfChangeInProgress
             try:
-                if self._raft.has_pending_conf_change:
-                    raise ConfChangeInProgress
-                try:
-                    self._raft.propose_conf_change(ConfChange(kind, node_id, context))
-                except ProposalDropped:
-                    raise NotLeader from None
-                if kind is ConfChangeKind.ADD_LEARNER_NODE:
-                    self._leadership.on_member_proposed(self._raft.last_index)
-                self._driver.schedule_outputs()
-                async with asyncio.timeout(self._env.limits.request_timeout_s):
-                    await done
-            except TimeoutError:
-                raise RequestTimeout from None
-            finally:
-                self._waiting.pop(request_id, None)
+                self._raft.propose_conf_change(ConfChange(kind, node_id, context))
+            except ProposalDropped:
+                raise NotLeader from None
+            if self._catalog().member(node_id) is None:
+                self._leadership.on_member_proposed(self._raft.last_index)
+            self._driver.schedule_outputs()
+            async with asyncio.timeout(self._env.limits.request_timeout_s):
+                await done
+        except TimeoutError:
+            raise RequestTimeout from None
+        finally:
+            self._waiting.pop(request_id, None)
 
     def on_change_applied(self, request_id: bytes) -> None:
         """Wake the caller of the membership change ``request_id``, which has just been applied."""
