@@ -151,6 +151,18 @@ class RawNode(RaftState):
             self.election_elapsed = 0
             self.campaign()
 
+    def tick_without_campaigning(self) -> None:
+        """Advance the clock of a member that is not the leader and cannot afford an election."""
+        self.election_elapsed += 1
+
+    def forget_silent_leader(self) -> None:
+        """Forget a leader that has been silent for longer than any server's election timeout.
+
+        A voter does so by campaigning. A learner, for example, would name that leader forever.
+        """
+        if self.leader_id and self.election_elapsed >= 2 * self.election_tick:
+            self.forget_leader()
+
     def shorten_first_election_timeout(self) -> None:
         """Shorten the first election timeout after startup, so that a leader is elected sooner.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any, Final
 
 from dqlite_py.config.endpoint import Endpoint
@@ -94,13 +95,12 @@ class ClusterView:
     def members(self) -> tuple[rpc_pb2.Member, ...]:
         """The cluster's members, according to the most up-to-date server that responded.
 
-        Servers are compared by Raft term, and then by applied index.
+        Servers are compared by Raft term, and then by applied index. A learner refuses MemberList,
+        so the list in its Describe response is used if no other server has responded.
         """
-        with_members = [report for report in self.reports if report.members]
-        newest = max(
-            with_members, key=lambda report: (report.status.raftTerm, report.status.raftAppliedIndex), default=None
-        )
-        return () if newest is None else newest.members
+        ranked = sorted(self.reports, key=lambda one: (one.status.raftTerm, one.status.raftAppliedIndex), reverse=True)
+        described = (tuple(map(_etcd_member, report.description.members)) for report in ranked)
+        return next(filter(None, chain((report.members for report in ranked), described)), ())
 
     @property
     def disks(self) -> dict[int, admin_pb2.DiskSpace]:
@@ -165,6 +165,18 @@ class ClusterView:
         return next((failure for failure in self.unreachable if str(failure.target) in places), None)
 
 
+def _etcd_member(listed: admin_pb2.ListedMember) -> rpc_pb2.Member:
+    """Convert an entry of Describe's member list. Only a witness votes under a name without client URLs."""
+    return rpc_pb2.Member(
+        ID=listed.id,
+        name=listed.name,
+        peerURLs=listed.peer_urls,
+        clientURLs=listed.client_urls,
+        isLearner=listed.is_learner,
+        isWitness=bool(listed.name) and not (listed.client_urls or listed.is_learner),
+    )
+
+
 def client_addresses(member: rpc_pb2.Member) -> list[str]:
     """Return the address (such as ``host:port``) of each of a member's client URLs."""
     return [Endpoint.parse("client-urls", url).address for url in member.clientURLs]
@@ -218,7 +230,7 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
 
 def defer_without_quorum(view: ClusterView, finding: Finding) -> Finding:
     """Return ``finding``, with a remedy that says to wait if it needs a quorum and there is none."""
-    # A learner reports no member list, so only its leader shows that the cluster works.
+    # An older learner reports no member list, so only its leader shows that the cluster works.
     can_write = _has_quorum(view) if view.members else any(report.status.leader for report in view.reports)
     if can_write or not finding.needs_quorum:
         return finding
@@ -268,7 +280,8 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
     if len(by_leader) > 1:
         yield _two_leaders(now, sorted(by_leader.values(), key=lambda report: report.status.raftTerm))
         return  # lag is meaningless if the logs may have diverged
-    yield from _leadership(now, now_s)
+    leadership = list(_leadership(now, now_s))
+    yield from leadership or _cut_off_from_leader(now)
     yield from _alarms(now)
     yield from _low_disks(now)
     yield from _unlisted(now)
@@ -409,6 +422,34 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
             Severity.CRITICAL,
             is_transient=True,
         )
+
+
+def _cut_off_from_leader(now: ClusterView) -> Iterator[Finding]:
+    """Yield a finding for each running member that has no working connection with the leader.
+
+    Naming a leader proves little: a connection may work in one direction only, and a learner of an
+    older version names its last leader forever. A witness is not queried, so the leader's report
+    decides for it.
+    """
+    leader_id = next((one.status.leader for one in now.reports if one.status.leader), 0)
+    leader = now.report_of(leader_id)
+    for member in now.members:
+        own = now.report_of(member.ID)
+        is_running = own is not None or (member.isWitness and now.is_connected(member.ID))
+        if is_running and (_lacks_connection(own, leader_id) or _lacks_connection(leader, member.ID)):
+            kind = "witness" if member.isWitness else "learner" if member.isLearner else "member"
+            yield Finding(
+                f"{kind} {member_name(now, member.ID)} cannot reach the leader {member_name(now, leader_id)}",
+                PEER_NETWORK_ADVICE,
+                Severity.CRITICAL,
+                is_transient=True,
+                is_about_other_member=own is None or not _lacks_connection(own, leader_id),
+            )
+
+
+def _lacks_connection(report: ServerReport | None, member_id: int) -> bool:
+    """Return whether a server reports that it is not connected to a member."""
+    return report is not None and any(one.id == member_id and not one.connected for one in report.description.others)
 
 
 def quorum_size(voters: Sequence[rpc_pb2.Member]) -> int:

@@ -215,6 +215,9 @@ class RaftDriver:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
         if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
             self.raft.tick(int(self._clock.wall_s()))
+        else:
+            self.raft.tick_without_campaigning()
+        self.raft.forget_silent_leader()
         self._role_may_have_changed = True  # the core does not report an aborted transfer
         self._has_outputs = True
 
