@@ -17,6 +17,7 @@ from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
+from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
 from dqlite_py.kv.machine import EtcdStateMachine
@@ -109,7 +110,9 @@ async def _build_and_run(
             services.background_tasks.append(partial(log_mismatches, replica))
         _serve_enrollment(config, membership, replica, machine)
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
-        server = Server(config, membership, replica, services, ports, host)
+        recorder = FormerClusterRecorder(config, disk, replica)
+        parts.peer_events.on_members_changed = recorder.members_changed.set
+        server = Server(config, membership, replica, services, ports, host, recorder)
         return await server.run(stop)
     finally:
         workers.close()
@@ -177,6 +180,7 @@ class Server:
     services: ServerServices
     ports: ServerPorts
     host: HostProgram
+    recorder: FormerClusterRecorder
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until ``stop`` is set or this member is removed."""
@@ -188,6 +192,7 @@ class Server:
                     tasks.create_task(self.membership.tls.renewal.run()),
                     *(tasks.create_task(run()) for run in self.services.background_tasks),
                     tasks.create_task(self.ports.run_sampler()),
+                    tasks.create_task(self.recorder.run()),
                 ]
                 self._watch_task = tasks.create_task(self.services.watch_hub.run())
                 main = tasks.create_task(self._serve(stop, listening, tasks))
@@ -229,6 +234,8 @@ class Server:
                 waiting.append(tasks.create_task(self._publish()))
                 await asyncio.wait([stopping, removed], return_when=asyncio.FIRST_COMPLETED)
             flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
+            if removed.done():
+                await self.recorder.record(is_removed=True)
             if stopping.done():
                 await self._transfer_leadership()
             self._watch_task.cancel()  # ends the watch streams, which outlast the grace period
@@ -319,10 +326,8 @@ class Server:
                 logged = wait
 
     def _removed_message(self) -> str:
-        directory, join = self.config.member.data_dir, self.config.join
-        # The same command line can rejoin.
-        has_peers = join.server or len(join.initial_cluster) > 1
-        how = "again" if has_peers else "with --server and --token"
+        directory, can_rejoin = self.config.member.data_dir, not may_create_cluster_alone(self.config)
+        how = "again" if can_rejoin else "with --server and --token, and without --cluster-init"
         return (
             f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, "
             f"move {directory} away and start it {how}"

@@ -16,6 +16,7 @@ from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.cluster import initial_state
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.first_start import FirstStart, StartMode, choose_start_mode, ignored_settings
+from dqlite_py.cluster.former_cluster import FormerClusterFile, is_still_running, may_create_cluster_alone
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
@@ -27,6 +28,7 @@ from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_ki
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
 from dqlite_py.system.listening import ListenAddress, require_addresses_free
+from dqlite_py.system.network import TcpNetwork
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -208,7 +210,12 @@ async def _first_start(
     """Create or join a cluster, and store the member's initial state in the empty data directory.
 
     If ``--restore`` names a backup, a newly created cluster starts with the data of that backup.
+    Raises StartRefused instead of creating a cluster where this server belonged to another one.
     """
+    record = FormerClusterFile(config, disk)
+    former = record.load() if may_create_cluster_alone(config) else None
+    if former is not None and former.is_removed:
+        raise record.refusal(former)
     if config.join.token and security.enrollment is not None:
         # The other servers of --initial-cluster need the CA before the cluster can be created.
         security.serve_enrollment(ClusterToken.parse(config.join.token))
@@ -221,6 +228,10 @@ async def _first_start(
         authority=b"" if security.client_ca is None else security.client_ca.pem(),
     )
     state = await _cancel_on_stop(stop, first.obtain_initial_state(mode))
+    if former is not None and state.manifest.index:
+        probing = is_still_running(former, TcpNetwork(security.peer_tls), config.join.token)
+        if await _cancel_on_stop(stop, probing):
+            raise record.refusal(former)
     if staged is not None and state.manifest.index:
         state = restore.initial_state_with_databases(state, staged)
     elif staged is not None:
@@ -228,6 +239,7 @@ async def _first_start(
         disk.rmtree(staged.directory)
     store_datadir_kind(datadir, witness=config.join.witness)
     initial_state.store_initial_state(datadir, disk, state)
+    record.delete()
     restore.install_staged_databases(datadir, disk)
     if staged is not None and state.manifest.index:
         audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")
