@@ -115,6 +115,12 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("two-membership-changes-at-once", "joint-majority-off-by-one"),
         ),
         Invariant(
+            "a candidate's configuration is at most one change behind its log; a removed voter is not needed for an "
+            "election",
+            ("test_raft_removal",),
+            ("shrinking-without-commits-in-votes", "shrinking-candidate-two-changes-behind"),
+        ),
+        Invariant(
             "a change that cannot be applied is never appended",
             ("test_change_that_could_not_be_applied_is_not_appended",),
         ),
@@ -577,8 +583,6 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "shrinking-without-a-demotion",
                 "shrinking-leader-commits-its-own-removal",
                 "shrinking-member-wins-against-an-equal-log",
-                "shrinking-without-commits-in-votes",
-                "shrinking-candidate-two-changes-behind",
             ),
         ),
         Invariant(
