@@ -106,9 +106,9 @@ def test_calls_that_give_up_during_an_election_do_not_close_the_connection(tmp_p
     assert report["errors"][GAVE_UP] > 1000
 
 
-def run_on_new_cluster(load: Load, product: Product, directory: Path) -> dict[str, Any]:
+def run_on_new_cluster(load: Load, product: Product) -> dict[str, Any]:
     options = Options() if load.scenario == "deadlines" else PATIENT
-    with Cluster(product, options=options, directory=directory / product.name) as own:
+    with Cluster(product, options=options) as own:  # deletes the gigabytes of data at once
         return run(load, own.start())
 
 
@@ -131,7 +131,7 @@ def run_on_new_cluster(load: Load, product: Product, directory: Path) -> dict[st
     ],
     ids=str,
 )
-def test_the_full_load_gets_no_error_that_etcd_does_not_return(load: Load, tmp_path: Path) -> None:
+def test_the_full_load_gets_no_error_that_etcd_does_not_return(load: Load) -> None:
     etcd_binary("etcd", NEWER_ETCD, build=True)
-    expected = run_on_new_cluster(load, Etcd(NEWER_ETCD), tmp_path)
-    assert_served(load, run_on_new_cluster(load, Dqlite(), tmp_path), error_kinds(expected))
+    expected = run_on_new_cluster(load, Etcd(NEWER_ETCD))
+    assert_served(load, run_on_new_cluster(load, Dqlite()), error_kinds(expected))

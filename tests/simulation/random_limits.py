@@ -43,6 +43,7 @@ _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "max_appends_in_flight": (1, 4, 256),
     "max_parts_in_flight": (1, 3),
     "use_page_deltas": (True, True, True, False),
+    "write_window_commands": (1, 3, 2048),
 }
 
 

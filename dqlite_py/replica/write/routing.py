@@ -112,9 +112,9 @@ class LeaderRouter:
 
     def _has_room(self) -> bool:
         """Return False if the leader already has this member's window of writes to execute."""
-        pipeline = self._leadership.primary_pipeline
-        if pipeline is None:
-            return self.forwarder.has_room(self._raft.leader_id)
+        pipeline, leader_id = self._leadership.primary_pipeline, self._raft.leader_id
+        if pipeline is None or leader_id != self._member_id:
+            return self.forwarder.has_room(leader_id)
         # The other members fill at most their own windows, so one window is left for this member.
         queue, limits, members = pipeline.queue, self._limits, len(self._raft.peer_ids) + 1
         return (
