@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.auth.state import ANONYMOUS_CALLER
-from dqlite_py.errors import BadLeaderTransferee, NoLeader, NotLeader, RequestTimeout, TransferTimeout
+from dqlite_py.errors import BadLeaderTransferee, NoLeader, NotLeader, RequestTimeout, TooManyRequests, TransferTimeout
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.replica import Replica
 from dqlite_py.version import SERVER_VERSION, STORAGE_VERSION
 
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
+COPY_RETRY_S: Final = 0.1
 
 
 WITNESS_GAP_WARNING: Final = (
@@ -43,6 +46,7 @@ class MaintenanceHandlers:
     replica: Replica
     headers: HeaderFiller
     quota_bytes: int
+    _next_copy: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)  # queues the snapshot requests
 
     def routes(self) -> list[Route]:
         """Return the routes of etcd's Maintenance service.
@@ -123,7 +127,7 @@ class MaintenanceHandlers:
 
         Raises NotRead if the client reads no chunk for a minute.
         """
-        with closing(await self.replica.copy_primary_database()) as copy:
+        with closing(await self._copy_when_possible()) as copy:
             remaining = copy.size_bytes
             async for chunk in copy.chunks():
                 for at in range(0, len(chunk), SNAPSHOT_BLOB_BYTES):
@@ -131,6 +135,15 @@ class MaintenanceHandlers:
                     remaining -= len(blob)
                     await send_with_timeout(send, _snapshot_chunk(remaining, blob))
             await send(_snapshot_chunk(0, copy.sha256))
+
+    async def _copy_when_possible(self) -> DatabaseCopy:
+        """Copy the keyspace. Each open copy needs disk space, so this waits while too many are open."""
+        async with self._next_copy:
+            while True:
+                try:
+                    return await self.replica.copy_primary_database()
+                except TooManyRequests:
+                    await asyncio.sleep(COPY_RETRY_S)
 
 
 def _snapshot_chunk(remaining_bytes: int, blob: bytes) -> rpc.SnapshotResponse:

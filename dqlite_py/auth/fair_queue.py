@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Hashable
+from itertools import islice
 from typing import Final
 
 from dqlite_py.errors import TooManyRequests
 
 # More than one round, because a client that pauses between requests is not always a sibling.
 PENALTY_ROUNDS: Final = 4
+MAX_COMPARED_GROUPS: Final = 1024  # siblings, to find the largest; this bounds the cost of a refusal
 MAX_PENALTIES: Final = 4096  # remembered for groups that have no waiter
 
 GroupPath = tuple[Hashable, ...]
@@ -114,7 +116,7 @@ class FairQueue:
     def _largest(self) -> GroupPath:
         group, path = self._root, []
         while group.children:
-            newest_first = reversed(group.children.items())
+            newest_first = islice(reversed(group.children.items()), MAX_COMPARED_GROUPS)
             key, group = max(newest_first, key=lambda item: (item[1].size, item[1].rank))
             path.append(key)
         return tuple(path)

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 MIN_BCRYPT_COST, DEFAULT_BCRYPT_COST = 4, 10
 MAX_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
-MAX_QUEUED_CHECKS: Final = 1024
+MAX_QUEUED_CHECKS: Final = 10_000
 # Added to the threads' nice value. A larger one would starve logins on a busy machine.
 THREAD_NICENESS: Final = 5
 _CPUS_FOR_TWO_THREADS: Final = 4

@@ -31,7 +31,7 @@ def member() -> Iterator[ServerProcess]:
         yield lone
 
 
-def test_the_number_of_concurrent_snapshots_is_limited(member: ServerProcess) -> None:
+def test_a_snapshot_waits_while_too_many_others_are_open(member: ServerProcess) -> None:
     with RawConnection(member.address.client_port) as slow:
         for number in range(MAX_OPEN_COPIES):
             stream = 2 * number + 1
@@ -44,11 +44,13 @@ def test_the_number_of_concurrent_snapshots_is_limited(member: ServerProcess) ->
 
         eventually(begun, "as many snapshots as there may be")
         with grpc.insecure_channel(member.address.client) as channel:
-            another = channel.unary_stream(SNAPSHOT)(b"", timeout=TIMEOUT_S)
+            impatient = channel.unary_stream(SNAPSHOT)(b"", timeout=0.5)
+            patient = channel.unary_stream(SNAPSHOT)(b"", timeout=TIMEOUT_S)
             with pytest.raises(grpc.RpcError):
-                next(another)
-        assert another.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert another.details() == "etcdserver: too many requests"
+                next(impatient)
+            assert impatient.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+            slow.send(h2.rst_stream(1))
+            assert sum(map(len, patient)) > len(VALUE)
 
 
 def test_the_number_of_watchers_is_limited(member: ServerProcess) -> None:
