@@ -1,10 +1,11 @@
-# Prometheus alerting rules for servers that are scraped as the job `dqlite-py`. In prometheus.yml:
+# Prometheus alerting rules for servers that are scraped as the job `dqlite-py-etcd` or `dqlite-py`.
+# In prometheus.yml:
 #   rule_files: [prometheus-alerts.yaml]
 groups:
   - name: dqlite-py
     rules:
       - alert: ServerDown
-        expr: up{job="dqlite-py"} == 0
+        expr: up{job=~"dqlite-py-etcd|dqlite-py"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:

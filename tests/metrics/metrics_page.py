@@ -68,8 +68,9 @@ This page lists the Prometheus metrics at `/metrics`. [Monitoring](monitoring.md
 how to scrape them, and provides alerts and a dashboard. `python -m tests.metrics.metrics_page`
 generates this page.
 
-Metrics that etcd also has keep etcd's names, types, labels and buckets, so etcd's dashboards and the
-alerts of its mixin work. That includes gauges whose names end in `_total`. If a value is unknown
+Metrics that etcd also has keep etcd's names, types, labels and buckets, so etcd's dashboards and
+[standard alerts](monitoring.md#etcds-standard-alerts) work if the job's name contains `etcd`. That
+includes gauges whose names end in `_total`. If a value is unknown
 during a scrape, the metric is omitted instead of being reported as zero.
 
 ## Exported metrics

@@ -109,13 +109,19 @@ def recorded(shown: Scrape) -> dict[str, str]:
     }
 
 
-def case(name: str, series: dict[str, str]) -> dict[str, Any]:
+def suggested_job() -> str:
+    """Return the job name in the manual's Prometheus configuration."""
+    (job,) = re.findall(r"job_name: (\S+)", PAGE.read_text())
+    return str(job)
+
+
+def case(name: str, series: dict[str, str], job: str = "") -> dict[str, Any]:
     """Return a promtool test in which only this alert fires after an hour; "" means none."""
     placed = {}
     for one, values in series.items():
         family, _, labels = one.rstrip("}").partition("{")
         where = "" if "instance=" in labels else 'instance="n1"'
-        inside = ",".join(filter(None, (labels, where, 'job="dqlite-py"')))
+        inside = ",".join(filter(None, (labels, where, f'job="{job or suggested_job()}"')))
         placed[f"{family}{{{inside}}}"] = values
     samples = [{"labels": f'{{alertname="{name}"}}', "value": 1}] if name else []
     return {
@@ -143,6 +149,8 @@ def test_each_alert_fires_for_its_own_condition(tmp_path: Path) -> None:
         changed = {one.partition("{")[0] for one in provoking if "instance=" not in one}
         rest = {one: values for one, values in usual.items() if one.partition("{")[0] not in changed}
         cases.append(case(name, rest | provoking))
+    down = usual | PROVOKED["ServerDown"]
+    cases += [case("ServerDown", down, job="dqlite-py"), case("", down, job="node-exporter")]
     file = tmp_path / "alerts_test.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": cases}))
     promtool("test", "rules", file)
