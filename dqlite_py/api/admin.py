@@ -94,7 +94,7 @@ class AdminHandlers:
             last_log_index=replica.status().last_index,
             backup_destinations=backup_health.assess_backups(self.backups, replica),
             backup_clock_error=self.backups.clock_error,
-            backup_settings=backup_health.describe_settings(self.backups, self.member_name),
+            backup_settings=backup_health.describe_settings(self.backups, (item.name for item in replica.members())),
             disks=_disk_messages(replica),
             auth_enabled=self.is_auth_enabled(),
             leader_priorities=replica.stats.leader_priorities(),

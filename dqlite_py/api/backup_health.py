@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import time
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final
 
@@ -70,14 +71,15 @@ def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s
     )
 
 
-def describe_settings(backups: BackupHealth, member_name: str) -> BackupSettings:
+def describe_settings(backups: BackupHealth, member_names: Iterable[str]) -> BackupSettings:
     """Return a member's backup settings. Settings that have the same effect get the same values."""
     if not backups.destinations:
         return BackupSettings()
     config = backups.settings
     locations = dict(zip(DESTINATION_SETTINGS, (config.directory, config.mirror), strict=True))
     # A destination for each member, such as s3://backups/n1, is not a difference.
-    own_name = re.compile(rf"(?<![^\W_]){re.escape(member_name)}(?![^\W_])")
+    names = "|".join(re.escape(name) for name in sorted(member_names, key=len, reverse=True) if name)
+    any_name = re.compile(rf"(?<![^\W_])({names})(?![^\W_])")
     return BackupSettings(
         # The third field of an SSH key is a comment.
         recipient_digests=sorted({_digest(" ".join(key.split()[:2])) for key in backups.recipients}),
@@ -87,7 +89,7 @@ def describe_settings(backups: BackupHealth, member_name: str) -> BackupSettings
         max_age_s=config.max_age_s,
         archive_interval_s=config.archive_interval_s,
         destination_digests={
-            setting: _digest(own_name.sub("*", os.path.normpath(location))) if location else ""
+            setting: _digest(any_name.sub("*", os.path.normpath(location))) if location else ""
             for setting, location in locations.items()
         },
     )

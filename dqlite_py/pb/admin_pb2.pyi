@@ -372,7 +372,7 @@ class BackupSettings(_message.Message):
 
     @_builtins.property
     def destination_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """A digest of each destination by its setting, without the member's name. Empty for users without
+        """A digest of each destination by its setting, with members' names masked. Empty for users without
         the role root.
         """
 

@@ -1,0 +1,232 @@
+"""A member without recipients encrypts its backups as long as another member has some."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pyrage
+import pytest
+
+from dqlite_py.backup import storage
+from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
+from dqlite_py.cli.main import main
+from dqlite_py.errors import PeerFailed, PeerUnreachable, RequestTimeout
+from jepsen.nodes import released
+from tests.backup.archives import segments_in, wait_archived
+from tests.kit.loop import run_virtual
+from tests.kit.processes import Cluster, ServerProcess, eventually
+from tests.kit.products import Options
+from tests.kit.released import released_server, runs_as
+from tests.kit.scraping import page
+
+Capture = pytest.CaptureFixture[str]
+
+
+class SimulatedMember:
+    """A replica that has only peer calls, and the recipients of its current process."""
+
+    def __init__(self, member_id: int, cluster: dict[int, SimulatedMember], directory: Path) -> None:
+        self.id = self.member_id = member_id
+        self.name, self.is_witness, self.leader_id = f"n{member_id}", False, 1
+        self.keys: tuple[str, ...] | None = None  # None: it makes no backups
+        self.state = "stopped"
+        self.directory = directory / self.name
+        self.directory.mkdir()
+        self.destination: BackupDestination | None = None
+        self._cluster = cluster
+        self._handler: Callable[[bytes], Awaitable[bytes]] | None = None
+        self._task: asyncio.Future[None] | None = None
+
+    def members(self) -> list[SimulatedMember]:
+        return list(self._cluster.values())
+
+    def register_call(self, _method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+        self._handler = handler
+
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
+        other = self._cluster.get(member_id, SimpleNamespace(state="stopped"))
+        if other.state == "stopped":
+            raise PeerUnreachable
+        if "isolated" in (self.state, other.state):
+            await asyncio.sleep(timeout_s)
+            raise RequestTimeout
+        if other._handler is None:
+            raise PeerFailed(detail=f"unknown call {method!r}")
+        return await other._handler(payload)
+
+    async def stop(self) -> None:
+        self.state, self._handler, self.destination = "stopped", None, None
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+            assert self._task.cancelled() or self._task.exception() is None
+
+    async def restart(self, keys: tuple[str, ...] | None) -> None:
+        await self.stop()
+        self.keys, self.state = keys, "running"
+        if keys is not None:
+            own, replica = AgeRecipients(keys), self
+            self.destination = BackupDestination("", self.name, own, DestinationHealth(""))
+            recipients = ClusterRecipients(replica, own, str(self.directory), [self.destination], BackupHealth())  # type: ignore[arg-type]
+            await recipients.start()
+            self._task = asyncio.ensure_future(recipients.run())
+
+
+@pytest.fixture
+def _inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inline(work: Callable[[Any], Any]) -> Any:
+        return work(None)  # virtual time would not wait for a thread
+
+    monkeypatch.setattr("dqlite_py.backup.recipients.run_in_backup_thread", inline)
+
+
+async def inject_fault(choose: Random, cluster: dict[int, SimulatedMember], new_member: SimulatedMember) -> None:
+    member, action = choose.choice(list(cluster.values())), choose.random()
+    if action < 0.5:
+        await member.restart(choose.choice([(), (), (), ("a",), ("a", "b"), ("c",), None]))
+    elif action < 0.7:
+        await member.stop()
+    elif action < 0.93 and member.state != "stopped":
+        member.state = "isolated" if member.state == "running" else "running"
+    elif action >= 0.93:
+        await cluster.pop(member.id).stop()
+        cluster[new_member.id] = new_member
+
+
+@pytest.mark.usefixtures("_inline_threads")
+@pytest.mark.parametrize("seed", range(5))
+def test_members_use_the_last_known_recipients_of_the_others(seed: int, tmp_path: Path) -> None:
+    async def run() -> None:
+        choose, cluster = Random(seed), dict[int, SimulatedMember]()
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2, 3)}
+        known: dict[int, dict[int, tuple[str, ...]]] = {}  # the model: what each member has learned
+        for number in range(4, 120):
+            await inject_fault(choose, cluster, SimulatedMember(number, cluster, tmp_path))
+            await asyncio.sleep(2 * (CALL_TIMEOUT_S + 2 * POLL_INTERVAL_S))
+            for member in (one for one in cluster.values() if one.destination is not None):
+                learned = {one: keys for one, keys in known.get(member.id, {}).items() if one in cluster}
+                for other in cluster.values():
+                    if other is not member and member.state == other.state == "running":
+                        learned[other.id] = other.keys or ()
+                known[member.id] = {} if member.keys else learned
+                inherited = set(itertools.chain(*known[member.id].values()))
+                assert member.destination is not None
+                assert set(member.destination.recipients) == (set(member.keys or ()) or inherited), (seed, number)
+                assert (member.directory / INHERITED_RECIPIENTS_FILE).exists() == bool(inherited)
+        for member in cluster.values():
+            await member.stop()
+
+    run_virtual(run, limit_s=None)
+
+
+@pytest.mark.usefixtures("_inline_threads")
+def test_a_damaged_file_or_a_full_disk_does_not_end_encryption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def full(_path: str, _chunks: object) -> None:
+        with storage.translate_os_errors("cannot write"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def run() -> None:
+        cluster = dict[int, SimulatedMember]()
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2)}
+        source, heir = cluster.values()
+        (heir.directory / INHERITED_RECIPIENTS_FILE).write_bytes(bytes(100))
+        await source.restart(("a",))
+        with monkeypatch.context() as patch:
+            patch.setattr(storage, "store_bytes", full)
+            await heir.restart(())
+            await asyncio.sleep(10 * POLL_INTERVAL_S)
+            assert heir.destination is not None
+            assert heir.destination.recipients == ("a",)
+        await asyncio.sleep(2 * POLL_INTERVAL_S)
+        await source.stop()
+        await heir.restart(())
+        assert heir.destination is not None
+        assert heir.destination.recipients == ("a",)
+        await heir.stop()
+
+    run_virtual(run)
+    assert [record.levelname for record in caplog.records].count("ERROR") == 2
+
+
+def status(capsys: Capture, server: ServerProcess, *flags: str) -> tuple[int, str]:
+    return main(["status", "--endpoints", server.address.client, *flags]), capsys.readouterr().err
+
+
+def restart_with(server: ServerProcess, *flags: str) -> None:
+    assert server.terminate() == 0
+    server.start(command=[*server.command, *flags])
+
+
+def archives_encrypted(server: ServerProcess, place: Path) -> bool:
+    """Write a key, and return whether the archive holds that change only in encrypted files."""
+    before = server.client.status().raftAppliedIndex
+    server.client.put(b"key", b"secret")
+    wait_archived(server, place)
+    return all(segment.name.endswith(".age") for segment in segments_in(place) if segment.last_index > before)
+
+
+@pytest.mark.process
+def test_a_rolling_restart_turns_encryption_on_and_off(tmp_path: Path, capsys: Capture) -> None:
+    key = pyrage.x25519.Identity.generate()
+    encrypt, place = f"--snapshot-recipients={key.to_public()}", tmp_path / "backup"
+    with Cluster(options=Options(extra=(f"--snapshot-dir={place}", "--snapshot-changes=500ms"))) as cluster:
+        first, second, third = cluster.start().members
+        assert not archives_encrypted(first, place)
+
+        restart_with(third, encrypt)
+        eventually(lambda: f"not set on {first.name}, {second.name}" in status(capsys, third, "--cluster")[1], "keys")
+        eventually(lambda: archives_encrypted(first, place), "encrypted backups")
+        for scope in ((), ("--cluster",)):
+            code, findings = status(capsys, first, *scope)
+            assert (code, "--snapshot-recipients" in findings, third.name in findings) == (1, True, True)
+        assert "--snapshot-recipients" in page(first, "/status/now")[1]
+
+        # The others keep encrypting without the member that has the setting, even after a restart.
+        older = set(place.iterdir())
+        for member in (third, second, first):
+            member.kill()
+        for member in (first, second):
+            member.start(wait=False)
+        cluster.wait_leader()
+        assert archives_encrypted(first, place)
+        assert not [path for path in set(place.iterdir()) - older if path.suffix in {".changes", ".zip"}]
+        (tmp_path / "key").write_text(str(key))
+        assert main(["snapshot", "rewind", f"{tmp_path}/out.zip", f"--dir={place}", f"--identity={tmp_path}/key"]) == 0
+
+        third.start()
+        eventually(lambda: not archives_encrypted(first, place), "plaintext backups")
+        eventually(lambda: status(capsys, first, "--cluster") == (0, ""), "a healthy cluster", poll_s=0.2)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_members_inherit_recipients_beside_a_member_of_the_last_release(tmp_path: Path, capsys: Capture) -> None:
+    with Cluster(options=Options(extra=("--snapshot-changes=500ms",))) as cluster:
+        heir, old, source = cluster.members
+        runs_as(cluster, old, released_server(released.THIRD))
+        for member in cluster.members:
+            member.command.append(f"--snapshot-dir={tmp_path / member.name}")
+        source.command.append(f"--snapshot-recipients={pyrage.x25519.Identity.generate().to_public()}")
+        cluster.start()
+        eventually(lambda: archives_encrypted(heir, tmp_path / heir.name), "encrypted backups")
+        assert not archives_encrypted(old, tmp_path / old.name)
+        code, findings = status(capsys, source, "--cluster")
+        assert (code, f"--snapshot-recipients on {old.name}" in findings) == (1, True)
+        assert b"backup.recipients" not in old.log()
+
+        assert heir.terminate() == 0
+        runs_as(cluster, heir, released_server(released.THIRD))
+        heir.start()  # a rollback ignores the file of inherited recipients
+        assert heir.client.get(b"key") == b"secret"
