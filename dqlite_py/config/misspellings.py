@@ -27,7 +27,8 @@ PROTECTED_SETTINGS: Final = frozenset(
     if one.topic in {Topic.BACKUPS, Topic.TLS, Topic.AUTH}
     or one.name.startswith(("token", "restore", "cors", "host-whitelist"))
 )
-_ALL_NAMES: Final = tuple(name for one in (*SETTINGS, *UNSUPPORTED_FLAGS) for name in flag_aliases(one.name))
+_FLAG_NAMES: Final = [one.name for one in SETTINGS] + [one.name for one in UNSUPPORTED_FLAGS]
+_ALL_NAMES: Final = tuple(alias for name in _FLAG_NAMES for alias in flag_aliases(name))
 
 # These words identify the subject of a name that resembles no setting, such as k3s's etcd-s3-bucket.
 _SHORT_WORDS: Final = frozenset(
