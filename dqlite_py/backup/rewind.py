@@ -17,7 +17,8 @@ from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentit
 from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, mark_of, marks_differ, marks_prove_same
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, Timeline, format_time
 from dqlite_py.backup.replay import LogReplayer
-from dqlite_py.backup.segments import to_ms
+from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
+from dqlite_py.backup.segments import ArchiveSegment, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
 from dqlite_py.backup.targets import (
     RecoveryPoint,
@@ -298,10 +299,19 @@ def _require_same_history(reader: TimelineReader, base: ListedSnapshot, state: L
         if marks_differ(own_mark, mark):
             raise HistoryMismatch(reason=f"they differ at or before entry {base.origin.index}")
         state.is_base_proven = marks_prove_same(own_mark, mark)
-        if state.is_base_proven or state.require_base_contains(newest_first):
+        if state.is_base_proven:
+            return
+        if reader.is_forked and segment.first_index <= end and _begins_after(segment, base):
+            raise HistoryMismatch(reason=f"entry {end} was committed after the snapshot was taken")
+        if state.require_base_contains(newest_first):
             return
         if newest_first:  # older marks are those of earlier indexes
             own_mark = UNKNOWN_MARK
+
+
+def _begins_after(segment: ArchiveSegment, base: ListedSnapshot) -> bool:
+    taken_ms = to_ms(base.origin.unix_time_s + COMMIT_TIME_PRECISION_S)
+    return base.has_trusted_time and segment.period is not None and segment.period.from_ms > taken_ms
 
 
 def _replay(
