@@ -18,6 +18,7 @@ from dqlite_py.backup.sampler import SAMPLE_INTERVAL_S, CommitSampler
 from dqlite_py.backup.segment_builder import SegmentBuilder
 from dqlite_py.backup.segments import ArchiveSegment, SegmentBatch, TimePeriod
 from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.space import SpaceReclaimer
 from dqlite_py.backup.standby import ArchiverStandby
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.errors import ServerStopped
@@ -56,6 +57,7 @@ class LogArchiver:
     _destination: BackupDestination
     _replica: Replica
     _sampler: CommitSampler
+    _reclaimer: SpaceReclaimer
     _clock: Clock
     _retain: Callable[[], None]  # is called when ``archived_index`` has changed
 
@@ -92,6 +94,10 @@ class LogArchiver:
             log.error(message, extra=fields)
             self._upload_at_s = self._clock.now_s() + min(MAX_RETRY_DELAY_S, self._interval_s)
             self._list_at_s = 0.0
+            if not is_last:
+                batches = self._builder.finished_batches[:1] if self._builder else []
+                size_bytes = sum(len(change.data or b"") for batch in batches for change in batch.changes)
+                await self._reclaimer.make_room_after(error, size_bytes)
 
     @property
     def _should_write(self) -> bool:

@@ -25,6 +25,8 @@ class BackupDestination:
     health: DestinationHealth
     # The archiver sets this when its changes have no snapshot to be replayed on.
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    # If not 0, a snapshot at this index or a later one must replace changes that take too much space.
+    early_base_index: int = 0
 
     def record_newest_snapshot_stats(self, timeline: Timeline, now_s: float) -> None:
         """Record the time and size of the newest automatic snapshot in ``health``, whichever member

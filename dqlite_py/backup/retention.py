@@ -96,6 +96,12 @@ def obsolete_segments(timeline: Timeline, bases: Sequence[ListedSnapshot]) -> li
     ]
 
 
+def automatic_snapshots(timeline: Timeline, members: Collection[str]) -> list[ListedSnapshot]:
+    """Return the snapshots that a cluster's servers saved on their own. ``members`` are their names."""
+    series = {snapshot_names.member_file_name_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members}
+    return [snapshot for snapshot in timeline.snapshots if snapshot.origin.trigger or snapshot.file.series in series]
+
+
 def prune_automatic_backups(
     inventory: BackupInventory,
     cluster_id: int,
@@ -109,8 +115,7 @@ def prune_automatic_backups(
     ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
-    series = {snapshot_names.member_file_name_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members}
-    own = [s for s in timeline.snapshots if s.origin.trigger or s.file.series in series]
+    own = automatic_snapshots(timeline, members)
     to_delete = expired_snapshots(own, policy, now_s)
     # A snapshot that was saved by hand keeps its changes only until the schedule has moved on.
     has_moved_on = any(_kind(snapshot) == "regular" for snapshot in to_delete)

@@ -25,6 +25,7 @@ from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
 from dqlite_py.backup.retention import BASE_TRIGGER, SCHEDULE_TRIGGER, RetentionPolicy
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.space import SpaceReclaimer
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.errors import DqliteError, Fatal
@@ -59,6 +60,7 @@ class SnapshotScheduler:
     _destination: BackupDestination
     _replica: Replica
     _saver: SnapshotSaver
+    _reclaimer: SpaceReclaimer
     _config: SnapshotConfig
     _clock: Clock
 
@@ -84,6 +86,8 @@ class SnapshotScheduler:
                 raise
             except DqliteError as error:
                 self._report(error.reason if isinstance(error, SnapshotRefused) else str(error))
+                if isinstance(error, SnapshotRefused):  # even a claim file may not fit
+                    await self._reclaimer.make_room_after(error, 0)
                 delay_s = min(MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** min(self._failures_in_a_row - 1, 10))
                 await self._wait(self._clock.now_s() + delay_s)
             else:
@@ -191,10 +195,16 @@ class SnapshotScheduler:
             for snapshot in timeline.snapshots
         ):
             return SCHEDULE_TRIGGER
+        if self._lacks_early_base(timeline):
+            return BASE_TRIGGER
         if self._config.archive_interval_s:
             # A base must not precede the archive, so the archiver's first segment comes first.
             return BASE_TRIGGER if timeline.segments and timeline.lacks_base_snapshot() else ""
         return BASE_TRIGGER if self._replica.branch_origin[0] and not timeline.snapshots else ""
+
+    def _lacks_early_base(self, timeline: Timeline) -> bool:
+        wanted = self._destination.early_base_index
+        return bool(wanted) and all(one.origin.stale or one.origin.index < wanted for one in timeline.snapshots)
 
     async def _save_if_needed(self, claim: UploadClaim) -> bool:
         """Save a snapshot if one is needed, and return whether this member did so.
@@ -211,12 +221,18 @@ class SnapshotScheduler:
                 raise SnapshotRefused(reason="this member cannot reach a quorum")
             if await claim.try_acquire(inventory):
                 break
-        await claim.run_while_renewing(self._save(trigger, inventory, stale=False))
+        is_early = trigger == BASE_TRIGGER and self._lacks_early_base(timeline)
+        await claim.run_while_renewing(self._save_with_room(trigger, inventory))
         inventory, timeline = await self._list()
-        await claim.run_while_renewing(self._prune(inventory))
-        if self._trigger(timeline) == BASE_TRIGGER:
+        if not is_early:  # it must not expire the changes while they still fit
+            await claim.run_while_renewing(self._prune(inventory))
+        if self._trigger(timeline) == BASE_TRIGGER and not self._lacks_early_base(timeline):
             raise SnapshotRefused(reason="the archived changes still have no base snapshot")
         return True
+
+    async def _save_with_room(self, trigger: str, inventory: BackupInventory) -> None:
+        async with self._reclaimer.room_for_snapshot():
+            await self._save(trigger, inventory, stale=False)
 
     async def _save_stale(self, trigger: str, inventory: BackupInventory) -> None:
         """Save a scheduled snapshot of this member's local state, marked as stale, because there is

@@ -1,4 +1,4 @@
-"""The backup tasks of one server: a scheduler and an archiver for each destination."""
+"""The backup tasks of one server: a scheduler, an archiver and a space reclaimer for each destination."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.schedule import SnapshotScheduler
+from dqlite_py.backup.space import SpaceReclaimer
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
@@ -43,6 +44,7 @@ class BackupService:
         self._replica = replica
         self._sampler = CommitSampler(replica, health)
         self._schedulers: list[SnapshotScheduler] = []
+        self._reclaimers: list[SpaceReclaimer] = []
         self._archivers: list[LogArchiver] = []
         self._archiving: dict[asyncio.Task[None], str] = {}
         self._stopping = asyncio.Event()
@@ -55,10 +57,12 @@ class BackupService:
             health.destinations.append(record)
             destination = BackupDestination(location, member.name, recipients, record)
             destinations.append(destination)
-            self._schedulers.append(SnapshotScheduler(destination, replica, saver, config, clock))
+            reclaimer = SpaceReclaimer(destination, replica, member.data_dir, clock)
+            self._reclaimers.append(reclaimer)
+            self._schedulers.append(SnapshotScheduler(destination, replica, saver, reclaimer, config, clock))
             if config.archive_interval_s:
                 record.archived_unix_s = clock.wall_s()
-                archiver = LogArchiver(destination, replica, self._sampler, clock, self._retain_log)
+                archiver = LogArchiver(destination, replica, self._sampler, reclaimer, clock, self._retain_log)
                 self._archivers.append(archiver)
         health.settings = config
         self._recipients = ClusterRecipients(replica, recipients, member.data_dir, destinations, health)
@@ -71,8 +75,9 @@ class BackupService:
         await self._recipients.start()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._recipients.run())
-            for scheduler in self._schedulers:
+            for scheduler, reclaimer in zip(self._schedulers, self._reclaimers, strict=True):
                 tasks.create_task(scheduler.run())
+                tasks.create_task(reclaimer.run())
             for archiver, location in zip(self._archivers, self._places, strict=False):
                 self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:

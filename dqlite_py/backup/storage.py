@@ -63,6 +63,11 @@ def is_io_failure(error: SnapshotRefused) -> bool:
     return isinstance(cause, OSError) and cause.errno not in (None, errno.EINVAL)
 
 
+def is_disk_full(error: SnapshotRefused) -> bool:
+    """Return whether ``error`` was caused by a lack of space in a directory's file system."""
+    return isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.ENOSPC
+
+
 @contextmanager
 def translate_os_errors(failure: str) -> Iterator[None]:
     """Convert an OSError to SnapshotRefused, whose reason is ``failure`` and the error's text."""

@@ -19,6 +19,7 @@ from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, Sna
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
+from dqlite_py.replica.core.free_space import SpaceReport
 from tests.kit.loop import run_virtual
 
 CLUSTER = 7
@@ -37,11 +38,13 @@ class FakeBackupMember:
 
     cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)
     leader_id = member_id
+    db_size_bytes, databases = 0, SimpleNamespace(list_databases=list)
 
     def __init__(self, *failures: Exception) -> None:
         """The first attempts to save a snapshot raise ``failures``."""
         self._failures = list(failures)
         self.saved: list[str] = []  # file names
+        self.data_dir = "/dev"  # any directory on another file system than the backups
         self.clock_error_s: Callable[[float], float] = lambda _elapsed_s: 0.0
 
     def now_s(self) -> float:
@@ -59,6 +62,10 @@ class FakeBackupMember:
 
     async def try_read_barrier(self) -> bool:
         return True
+
+    def space_report(self) -> SpaceReport:
+        """The member owes no space to its log or to a checkpoint."""
+        return SpaceReport(1 << 40, 1 << 40, 1 << 40, self.applied_index)
 
     def members(self) -> list[Any]:
         return [SimpleNamespace(name="n1", id=self.member_id)]
@@ -94,7 +101,9 @@ class FakeBackupMember:
         async def main() -> None:
             member: Any = self
             clock: Any = SimpleNamespace(now_s=asyncio.get_running_loop().time, wall_s=self.now_s)
-            service = BackupService(member, member, config, MemberConfig(name="n1"), clock, health)
+            service = BackupService(
+                member, member, config, MemberConfig(name="n1", data_dir=self.data_dir), clock, health
+            )
             running = asyncio.ensure_future(service.run())
             tasks = [running, asyncio.ensure_future(self.work(health))]
             await asyncio.wait([running], timeout=duration_s)
@@ -106,7 +115,7 @@ class FakeBackupMember:
                     task.result()
 
         with pytest.MonkeyPatch.context() as patch:
-            for module in ("schedule", "claims", "archiver", "destination"):
+            for module in ("schedule", "claims", "archiver", "destination", "space"):
                 patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
             run_virtual(main)
         return health.destinations[0]

@@ -1,0 +1,292 @@
+"""Deletion of backups before they expire, when a backup directory's disk is too full.
+
+Retention runs only after a snapshot, which needs space itself. Without this module, backups could
+therefore stop the writes of a member whose disk they share, or their own successors, for good.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from dqlite_py.backup import retention, s3, snapshot_file, space_plan, storage
+from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, format_time, segment_end_ms
+from dqlite_py.backup.snapshot_file import SnapshotRefused, Tick
+from dqlite_py.backup.space_plan import Expendable
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS, FreeSpaceFloors
+from dqlite_py.replica.replica import Replica
+from dqlite_py.seams import Clock
+from dqlite_py.system.disk import OsDisk
+
+POLL_INTERVAL_S: Final = 1.0
+REPORT_DURATION_S: Final = 24 * 3600.0  # for which `status` shows that backups were given up
+# A shortage must last this many polls, because a member first trims its log and deletes temporary files.
+_PATIENT_POLLS: Final = 3
+# While the free space stays about the same, a fruitless listing is repeated only this often.
+_RELIST_INTERVAL_S: Final = 30.0
+_BUSY_SHARE: Final = 0.2  # of elapsed time; a directory with many files is listed less often
+_MIB: Final = 1 << 20
+
+log = logging.getLogger(__name__)
+
+
+class DiskSpace(NamedTuple):
+    """A measurement of the file system of a backup directory."""
+
+    free_bytes: int
+    capacity_bytes: int
+    has_data_dir: bool
+
+
+class _Goal(NamedTuple):
+    """An amount of free space, and what it is needed for."""
+
+    free_bytes: int
+    purpose: str
+    # The free space to reach instead, if the newest changes must be deleted for it.
+    free_bytes_without_newest: int = 0
+
+
+def measure_disk(directory: str, data_dir: str) -> DiskSpace | None:
+    """Return the space for a backup directory, or None if it does not exist. Blocks; raises SnapshotRefused."""
+    with storage.translate_os_errors(f"cannot measure the free space of {directory}"):
+        if not os.path.isdir(directory):
+            return None
+        disk, has_data_dir = OsDisk(), os.stat(directory).st_dev == os.stat(data_dir).st_dev
+        return DiskSpace(disk.free_bytes(directory), disk.capacity_bytes(directory), has_data_dir)
+
+
+@dataclass(eq=False)
+class SpaceReclaimer:
+    """Gives up this cluster's oldest automatic backups in one destination, if that ends a shortage.
+
+    It does nothing in a bucket. A failure is reported as one of retention, and never raised. Use
+    it only on the event loop.
+    """
+
+    _destination: BackupDestination
+    _replica: Replica
+    _data_dir: str
+    _clock: Clock
+
+    def __post_init__(self) -> None:
+        self._location, self._health = self._destination.location, self._destination.health
+        self._is_bucket = s3.is_s3_url(self._location)
+        self._lister = BackupLister(self._location)
+        self._lock = asyncio.Lock()
+        self._is_saving = False
+        self._short_polls = 0
+        self._listed_free_bytes, self._relist_at_s = 0, 0.0
+        self._resume_at_s = self._report_until_s = 0.0
+        self._error = ""
+
+    async def run(self) -> None:
+        """Keep the member writable until cancelled, if its data directory is on the same disk."""
+        while not self._is_bucket:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if self._clock.now_s() >= self._report_until_s:
+                self._health.given_up = ""
+            # The temporary files of a snapshot that is being saved will be gone soon.
+            if not self._is_saving and self._clock.now_s() >= self._resume_at_s:
+                await self._guarded(self._poll)
+
+    @asynccontextmanager
+    async def room_for_snapshot(self) -> AsyncIterator[None]:
+        """Free enough space for a snapshot, if possible. Save the snapshot inside the block."""
+        await self._make_room(self._snapshot_goal)
+        self._is_saving = True
+        try:
+            yield
+        finally:
+            self._is_saving = False
+
+    async def make_room_after(self, error: SnapshotRefused, size_bytes: int) -> None:
+        """Free space for a file that could not be written, if ``error`` was caused by a full disk.
+
+        The newest changes are given up only if a new base snapshot then fits.
+        """
+        if storage.is_disk_full(error):
+            needed_bytes = size_bytes + _MIB
+            await self._make_room(lambda disk: _Goal(needed_bytes, "new backups", self._snapshot_bytes(disk)))
+
+    async def _make_room(self, goal_for: Callable[[DiskSpace], _Goal]) -> None:
+        async def attempt(disk: DiskSpace) -> None:
+            if disk.free_bytes < (goal := goal_for(disk)).free_bytes:
+                await self._reclaim([goal])
+
+        if not self._is_bucket:
+            await self._guarded(attempt)
+
+    async def _guarded(self, step: Callable[[DiskSpace], Awaitable[None]]) -> None:
+        try:
+            async with self._lock:
+                disk = await run_in_backup_thread(lambda _: measure_disk(self._location, self._data_dir))
+                if disk is not None:
+                    await step(disk)
+        except SnapshotRefused as error:
+            if error.reason != self._error:
+                self._health.retention_failures += 1
+                fields = {"folder": self._location, "reason": error.reason}
+                log.error("cannot free disk space by deleting backups", extra=fields)
+            self._health.retention_error = self._error = error.reason
+        else:
+            if self._health.retention_error == self._error:
+                self._health.retention_error = ""
+            self._error = ""
+
+    # --- how much space is needed -------------------------------------------------------------
+    def _snapshot_bytes(self, disk: DiskSpace) -> int:
+        """Return the free space that the saver requires. The data disk also holds a temporary copy."""
+        size_bytes = self._data_bytes()
+        needed_bytes = size_bytes + SMALLEST_FLOORS.temporary_bytes
+        if disk.has_data_dir:
+            floor_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes).temporary_bytes
+            needed_bytes = size_bytes + max(needed_bytes, floor_bytes) + self._owed_bytes()
+        return needed_bytes + _MIB
+
+    def _snapshot_goal(self, disk: DiskSpace) -> _Goal:
+        """Return the goal before a snapshot. No deletion helps if another disk lacks space for the copy."""
+        report = self._replica.space_report()
+        can_help = disk.has_data_dir or report.free_bytes >= self._data_bytes() + report.floors.temporary_bytes
+        return _Goal(self._snapshot_bytes(disk) if can_help else 0, "a new snapshot")
+
+    def _data_bytes(self) -> int:
+        return self._replica.db_size_bytes + sum(one.size_bytes for one in self._replica.databases.list_databases())
+
+    def _write_goals(self, disk: DiskSpace) -> list[_Goal]:
+        """Return the free space at which each kind of write resumes, the highest first."""
+        if not disk.has_data_dir:
+            return []
+        floors, owed_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes), self._owed_bytes()
+        levels = floors.sql_bytes * 5 // 4, floors.sql_bytes + _MIB, floors.keys_bytes * 5 // 4
+        return [_Goal(level + owed_bytes, "writes to the cluster") for level in levels]
+
+    def _owed_bytes(self) -> int:
+        """Return the free space that the log and the next checkpoint still need."""
+        report = self._replica.space_report()
+        return report.free_bytes - report.available_bytes
+
+    async def _poll(self, disk: DiskSpace) -> None:
+        goals, snapshot_bytes = self._write_goals(disk), self._snapshot_bytes(disk)
+        write_bytes = goals[0].free_bytes if goals else 0
+        self._short_polls = self._short_polls + 1 if disk.free_bytes < write_bytes else 0
+        margin_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes).sql_bytes // 2
+        is_last_chance = snapshot_bytes <= disk.free_bytes < max(snapshot_bytes, write_bytes) + margin_bytes
+        is_short = self._short_polls >= _PATIENT_POLLS
+        now_s = self._clock.now_s()
+        has_changed = abs(disk.free_bytes - self._listed_free_bytes) >= _MIB or self._short_polls == _PATIENT_POLLS
+        if not (is_short or is_last_chance) or not (has_changed or now_s >= self._relist_at_s):
+            return
+        self._listed_free_bytes, self._relist_at_s = disk.free_bytes, now_s + _RELIST_INTERVAL_S
+        if is_short:
+            await self._reclaim(goals)
+        else:
+            await self._request_early_base()
+        self._resume_at_s = now_s + min((self._clock.now_s() - now_s) / _BUSY_SHARE, _RELIST_INTERVAL_S)
+
+    async def _request_early_base(self) -> None:
+        """Request a snapshot while one still fits, if the newest changes take most of the space.
+
+        They can then be given up without making the newest state unrecoverable.
+        """
+        inventory = await run_in_backup_thread(lambda _: self._lister.list())
+        candidates = self._candidates(inventory, self._own_snapshots(inventory))
+        newest_bytes = sum(one.size_bytes for one in candidates if one.is_newest_run)
+        snapshots = inventory.timeline(self._replica.cluster_id).snapshots
+        other_bytes = sum(one.size_bytes for one in candidates) - newest_bytes
+        if snapshots and newest_bytes > max(other_bytes, snapshots[-1].file.size_bytes, _MIB):
+            self._destination.early_base_index = self._replica.applied_index
+            self._destination.base_snapshot_needed.set()
+
+    # --- deleting -----------------------------------------------------------------------------
+    def _own_snapshots(self, inventory: BackupInventory) -> list[ListedSnapshot]:
+        members = {self._destination.member_name, *(member.name for member in self._replica.members())}
+        return retention.automatic_snapshots(inventory.timeline(self._replica.cluster_id), members)
+
+    def _kept(self, inventory: BackupInventory, own: Sequence[ListedSnapshot]) -> list[ListedSnapshot]:
+        is_forked = inventory.is_forked(self._replica.cluster_id)
+        return space_plan.kept_snapshots(own, self._replica.cluster_time().unix_s, is_forked=is_forked)
+
+    def _candidates(self, inventory: BackupInventory, own: Sequence[ListedSnapshot]) -> list[Expendable]:
+        cluster_id, kept = self._replica.cluster_id, self._kept(inventory, own)
+        deletable = [snapshot for snapshot in own if snapshot not in kept]
+        return space_plan.expendables(
+            inventory.timeline(cluster_id), deletable, is_forked=inventory.is_forked(cluster_id)
+        )
+
+    async def _reclaim(self, goals: Sequence[_Goal]) -> None:
+        """Reach the first of ``goals`` that can be reached. Delete nothing if none can."""
+        inventory = await run_in_backup_thread(lambda _: self._lister.list())
+        own = self._own_snapshots(inventory)
+        # Measured after the listing, so that another member's deletion is not made up for twice.
+        disk = await run_in_backup_thread(lambda _: measure_disk(self._location, self._data_dir))
+        while disk is not None:
+            chosen, purpose = _plan(self._candidates(inventory, own), goals, disk.free_bytes)
+            kept = self._kept(inventory, own) if any(one.snapshot for one in chosen) else []
+            damaged = await run_in_backup_thread(partial(_first_damaged, kept))
+            if damaged is None:
+                await self._delete(chosen, purpose)
+                return
+            own.remove(damaged)  # as in `snapshot prune`, it is neither counted nor deleted
+            inventory.timeline(self._replica.cluster_id).snapshots.remove(damaged)
+
+    async def _delete(self, chosen: Sequence[Expendable], purpose: str) -> None:
+        if not chosen:
+            return
+        # Reported first, because a failure or a stop may leave the deletion half done.
+        report = f"deleted {_describe(chosen)} to make room for {purpose}"
+        log.warning("backups deleted early for lack of disk space", extra={"folder": self._location, "detail": report})
+        self._health.given_up = f"{report}; the log has earlier deletions" if self._health.given_up else report
+        self._report_until_s = self._clock.now_s() + REPORT_DURATION_S
+        await run_in_backup_thread(partial(_delete_files, self._location, chosen))
+        self._relist_at_s = 0.0
+        if any(one.is_newest_run for one in chosen):
+            self._destination.early_base_index = self._replica.applied_index
+            self._destination.base_snapshot_needed.set()
+
+
+def _plan(candidates: Sequence[Expendable], goals: Sequence[_Goal], free_bytes: int) -> tuple[list[Expendable], str]:
+    """Return what to delete for the first goal that can be reached, and that goal's purpose."""
+    for goal in goals:
+        chosen = space_plan.choose(candidates, goal.free_bytes - free_bytes)
+        if chosen and any(one.is_newest_run for one in chosen):
+            chosen = space_plan.choose(candidates, max(goal.free_bytes, goal.free_bytes_without_newest) - free_bytes)
+        if chosen is not None:
+            return chosen, goal.purpose
+    return [], ""
+
+
+def _first_damaged(snapshots: Sequence[ListedSnapshot], _tick: Tick) -> ListedSnapshot | None:
+    for snapshot in snapshots:
+        try:
+            snapshot_file.verify_stored_snapshot(snapshot.file.path)
+        except SnapshotRefused as error:
+            if storage.is_io_failure(error):
+                raise
+            log.warning("the newest snapshot is damaged, so an older one is kept", extra={"reason": error.reason})
+            return snapshot
+    return None
+
+
+def _delete_files(location: str, chosen: Sequence[Expendable], tick: Tick) -> None:
+    for item in chosen:
+        if item.snapshot is not None:
+            snapshot_file.delete_snapshot(item.snapshot.file.path)
+        for segment in item.segments:  # the oldest first, so that an interruption leaves no gap
+            tick()
+            storage.unlink(os.path.join(location, segment.name))
+
+
+def _describe(chosen: Sequence[Expendable]) -> str:
+    parts = [item.snapshot.file.name for item in chosen if item.snapshot]
+    if ends_ms := [segment_end_ms(segment) for item in chosen for segment in item.segments]:
+        parts.insert(0, f"the changes up to {format_time(max(ends_ms))}")
+    return f"{', '.join(parts)} ({sum(item.size_bytes for item in chosen) / _MIB:.1f} MiB)"
