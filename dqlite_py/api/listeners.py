@@ -119,12 +119,12 @@ class ClientPortServer:
 def request_memory_budget(limits: GrpcLimits, memory_bytes: int) -> RequestMemoryBudget:
     """Return the budget for incomplete requests of a process that may use ``memory_bytes``.
 
-    It is at most a quarter of the memory, and tenants get a quarter of the budget. Both have room
+    It is at most a sixth of the memory, and tenants get a third of the budget. Both have room
     for a few requests of the largest size.
     """
-    size_bytes = min(limits.max_incomplete_request_bytes, memory_bytes // 4)
+    size_bytes = min(limits.max_incomplete_request_bytes, memory_bytes // 6)
     least_bytes = 4 * limits.max_message_bytes
-    return RequestMemoryBudget(max(size_bytes, least_bytes), max(size_bytes // 4, least_bytes))
+    return RequestMemoryBudget(max(size_bytes, least_bytes), max(size_bytes // 3, least_bytes))
 
 
 def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from operator import itemgetter
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from dqlite_py.http.scheduler import FairScheduler
 from dqlite_py.http.tenants import TenantLoopShare, UsageByTenant
@@ -49,6 +49,13 @@ class ServedConnection(Protocol):
 
     def check_timeouts(self, now_s: float) -> None:
         """Close the connection if the client has exceeded a timeout. Called about once a second."""
+
+
+class SendingConnection(ServedConnection, Protocol):
+    """A connection that queues response data. Only these report unsent bytes."""
+
+    def queued_chunks(self) -> Iterable[bytes]:
+        """Return the response data that waits for flow control. Streams may share a chunk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +184,8 @@ class ConnectionRegistry:
         self._by_address: dict[str, _AddressConnections] = {}
         self._unsent: dict[ServedConnection, int] = {}
         self.unsent_bytes = 0  # of the responses that wait for clients to receive them
+        self._shared_unsent_bytes = 0  # at least this much of it is counted more than once
+        self._clients_with_paused_streams: set[ClientState] = set()
         self._tenant_of: dict[ServedConnection, str] = {}
         self._tenants: UsageByTenant[ServedConnection] = UsageByTenant()
         self._tenants_unsent: UsageByTenant[ServedConnection] = UsageByTenant()
@@ -295,22 +304,49 @@ class ConnectionRegistry:
                 del self._by_address[address]
 
     def set_unsent_bytes(
-        self, connection: ServedConnection, unsent_bytes: int, client: ClientState, unary_backlog_bytes: int
+        self, connection: SendingConnection, unsent_bytes: int, client: ClientState, unary_backlog_bytes: int
     ) -> None:
         """Record a connection's unsent response bytes, and enforce the memory limits on them.
 
         A client that never opens its flow-control window forces the server to hold every response.
         The server first pauses the read requests of such a client, based on
-        ``unary_backlog_bytes``, the unsent bytes of unary gRPC responses. If the total of all
-        connections still exceeds the limit, the connection with the most unsent bytes is closed.
+        ``unary_backlog_bytes``, the unsent bytes of unary gRPC responses, and then its streams. If
+        the total of all connections still exceeds the limit, the connection with the most unsent
+        bytes is closed.
         Tenants (SQL clients) have smaller limits of their own.
         """
         self._set_unsent(connection, unsent_bytes)
-        if self.unsent_bytes > self._limits.max_unsent_bytes:
+        self._pause_or_resume_streams(client, has_unsent=unsent_bytes > 0)
+        if self._is_unsent_limit_exceeded():
             self._abort_largest(self._unsent)
         elif client.tenant is not None and self._tenants_hold_too_much():
             self._abort_largest(self._tenants_unsent.top_tenant_usage_by_connection())
         self.set_queued_unary_response_bytes(client, unary_backlog_bytes)
+
+    def _pause_or_resume_streams(self, client: ClientState, *, has_unsent: bool) -> None:
+        """Pause the streams of clients with unsent responses well before a connection must be closed."""
+        paused, max_bytes = self._clients_with_paused_streams, self._limits.max_unsent_bytes
+        if has_unsent and self.unsent_bytes > max_bytes // 4:
+            client.streams_paused = True
+            paused.add(client)
+        elif self.unsent_bytes <= max_bytes // 8:
+            while paused:
+                paused.pop().resume_streams()
+        elif not has_unsent:
+            paused.discard(client)
+            client.resume_streams()
+
+    def _is_unsent_limit_exceeded(self) -> bool:
+        """Return whether the unsent responses exceed the limit if each shared chunk counts once.
+
+        The chunks are examined only if the last such count no longer rules that out.
+        """
+        max_bytes = self._limits.max_unsent_bytes
+        if self.unsent_bytes - self._shared_unsent_bytes > max_bytes:
+            chunks = [chunk for one in self._unsent for chunk in cast(SendingConnection, one).queued_chunks()]
+            distinct = {id(chunk): len(chunk) for chunk in chunks}
+            self._shared_unsent_bytes = sum(map(len, chunks)) - sum(distinct.values())
+        return self.unsent_bytes - self._shared_unsent_bytes > max_bytes
 
     def set_queued_unary_response_bytes(self, client: ClientState, size_bytes: int) -> None:
         """Record the bytes of a client's queued unary responses, to apply backpressure.
@@ -327,7 +363,10 @@ class ConnectionRegistry:
         return self.backpressure.pause_count + self._tenant_backpressure.pause_count
 
     def _set_unsent(self, connection: ServedConnection, size_bytes: int) -> None:
-        self.unsent_bytes += size_bytes - self._unsent.pop(connection, 0)
+        change_bytes = size_bytes - self._unsent.pop(connection, 0)
+        self.unsent_bytes += change_bytes
+        if change_bytes < 0:  # the bytes that have left may have been the shared ones
+            self._shared_unsent_bytes = max(0, self._shared_unsent_bytes + change_bytes)
         if size_bytes:
             self._unsent[connection] = size_bytes
         if (tenant := self._tenant_of.get(connection)) is not None:

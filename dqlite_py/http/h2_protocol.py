@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
@@ -278,7 +278,7 @@ class H2Protocol(asyncio.Protocol):
         self._connections.remove(self)
         self.connection.fail(ErrorCode.NO_ERROR, "the connection is closed")
         self.connection.data_to_send()
-        self._connections.set_queued_unary_response_bytes(self.client, 0)
+        self._connections.set_unsent_bytes(self, 0, self.client, 0)
         self.client.on_tenant = None
         if not self.has_made_request:  # after a flood, collecting the cycles would stall the loop
             self.connection.break_cycles()
@@ -294,6 +294,10 @@ class H2Protocol(asyncio.Protocol):
     def idle_since_s(self) -> float | None:
         """The event loop time of the client's last input; None while a request is in progress."""
         return None if self.connection.streams else self._last_received_s
+
+    def queued_chunks(self) -> Iterable[bytes]:
+        """Return the response data that waits for flow control."""
+        return (chunk.data for stream in self.connection.streams.values() for chunk in stream.queue)
 
     def close_gracefully(self) -> None:
         """Start a graceful shutdown: finish open streams, accept no more (RFC 9113, 6.8)."""

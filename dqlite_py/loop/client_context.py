@@ -33,7 +33,8 @@ class ClientState:
     """The scheduling state of one client connection. Use it only on the event loop.
 
     ``reads_paused`` is set while the client has too many unsent responses. Its read requests then
-    wait, because their responses would take more memory.
+    wait, because their responses would take more memory. ``streams_paused`` is the same for streams
+    that read past events, and is set only when the server as a whole has too many unsent responses.
 
     ``tenant`` names the SQL user or database if the connection carries SQL. Such a connection has a
     lower priority than others when the server is busy.
@@ -50,6 +51,7 @@ class ClientState:
     __slots__ = (
         "__weakref__",
         "_resume_callbacks",
+        "_stream_callbacks",
         "auth_check_client",
         "cancels_on_half_close",
         "has_half_closed",
@@ -57,6 +59,7 @@ class ClientState:
         "is_congested",
         "on_tenant",
         "reads_paused",
+        "streams_paused",
         "tenant",
     )
 
@@ -67,6 +70,8 @@ class ClientState:
         self.reads_paused = self.is_congested = self.has_half_closed = self.cancels_on_half_close = False
         self.auth_check_client = PlaceholderClientForAuthReads()
         self._resume_callbacks: list[Callable[[], None]] = []
+        self.streams_paused = False
+        self._stream_callbacks: dict[Callable[[], None], None] = {}
 
     def set_tenant(self, tenant: str) -> None:
         """Assign the connection permanently to ``tenant``, the SQL user or database it serves.
@@ -91,6 +96,21 @@ class ClientState:
         """Start the client's read requests that were paused because it received responses slowly."""
         self.reads_paused = False
         callbacks, self._resume_callbacks = self._resume_callbacks, []
+        for callback in callbacks:
+            callback()
+
+    def call_when_streams_resume(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` once when ``streams_paused`` is cleared, however often it is passed."""
+        self._stream_callbacks[callback] = None
+
+    def forget_stream_callback(self, callback: Callable[[], None]) -> None:
+        """Undo ``call_when_streams_resume``, because the stream has ended."""
+        self._stream_callbacks.pop(callback, None)
+
+    def resume_streams(self) -> None:
+        """Let the client's streams read past events again."""
+        self.streams_paused = False
+        callbacks, self._stream_callbacks = self._stream_callbacks, {}
         for callback in callbacks:
             callback()
 

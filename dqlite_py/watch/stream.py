@@ -13,6 +13,7 @@ from dqlite_py.http.grpc.messages import LazilyEncodedMessage
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.kv.store import OPEN_RANGE_END
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
@@ -385,6 +386,8 @@ class WatchStream:
         self.outbox = WatchOutbox(hub.outbox_limit)
         self._watchers: dict[int, Watcher] = {}
         self._unsynced: dict[Watcher, None] = {}  # an ordered set: the order in which they catch up
+        client = CURRENT_CLIENT.get()
+        self._client = client if isinstance(client, ClientState) else ClientState()
         self._next_id = 0
         self._scheduled = False  # the stream is queued for, or being served by, a catch-up worker
 
@@ -405,6 +408,7 @@ class WatchStream:
         except BaseExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
+            self._client.forget_stream_callback(self._schedule)
             for watcher in list(self._watchers.values()):
                 self._remove_watcher(watcher)
 
@@ -536,7 +540,7 @@ class WatchStream:
         self._schedule()
 
     async def _catch_up_one_watcher(self) -> None:
-        if not self._unsynced or not self.outbox.has_capacity:
+        if not self._unsynced or not self.outbox.has_capacity or self._client.streams_paused:
             return
         watcher = next(iter(self._unsynced))
         if watcher.next_revision < self._hub.machine.compact_revision:
@@ -604,6 +608,10 @@ class WatchStream:
             self._hub.remove_synced(watcher)
 
     def _schedule(self) -> None:
-        if self._unsynced and not self._scheduled and self.outbox.has_capacity:
+        if not self._unsynced or self._scheduled or not self.outbox.has_capacity:
+            return
+        if self._client.streams_paused:  # each stream would get its own copy of the events
+            self._client.call_when_streams_resume(self._schedule)
+        else:
             self._scheduled = True
             self._hub.schedule_catch_up(self)

@@ -169,6 +169,42 @@ def test_the_largest_backlog_is_disconnected_when_the_total_is_too_large() -> No
     asyncio.run(scene())
 
 
+def test_a_response_that_many_clients_share_counts_once() -> None:
+    shared = bytes(400_000)
+
+    class SharingSite(Site):
+        @staticmethod
+        async def _answer(_request: WebRequest, response: WebResponse) -> None:
+            await response.start(200, [])
+            await response.write(shared)
+
+    async def scene() -> None:
+        site = SharingSite(ConnectionLimits(max_unsent_bytes=1_000_000))
+        for _ in range(10):
+            request(site.connect(), 0)
+        await settled()
+        assert site.connections.unsent_bytes == 10 * len(shared)
+        assert site.ended == []
+
+    asyncio.run(scene())
+
+
+def test_streams_are_paused_before_the_total_is_too_large_and_resume_when_it_falls() -> None:
+    async def scene() -> None:
+        site = Site(ConnectionLimits(max_unsent_bytes=1_000_000))
+        stalled, slow, prompt = readers = [site.connect() for _ in range(3)]
+        for reader, size in zip(readers, (300_000, 100_000, 0), strict=True):
+            request(reader, size)
+            await settled()
+        assert [reader.protocol.client.streams_paused for reader in readers] == [True, True, False]
+        stalled.reset()
+        await settled()
+        assert not slow.protocol.client.streams_paused
+        assert not prompt.ended
+
+    asyncio.run(scene())
+
+
 def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
     talk = H2Harness()
     talk.send(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))

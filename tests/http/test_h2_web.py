@@ -242,7 +242,7 @@ def test_a_handler_that_reads_nothing_closes_the_window() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), *[bytes(16_384)] * 16, end=False)
+        answer = await ask(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
         stream = peer.transport.protocol.connection.streams[1]
         assert stream.receive_window == 0
         assert not [one for one in peer.of_kind(h2.WINDOW_UPDATE) if one.stream_id == 1]
@@ -250,7 +250,7 @@ def test_a_handler_that_reads_nothing_closes_the_window() -> None:
         await peer.send()
         assert stream.receive_window > 0
         await peer.send(h2.data(1, b"the end", end_stream=True))
-        assert answer.head["x-size"] == str(16 * 16_384 + 7)
+        assert answer.head["x-size"] == str(8 * 16_384 + 7)
 
     serving(scene, web=late, limits=LARGE_BUDGET_LIMITS)
 

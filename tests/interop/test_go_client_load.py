@@ -126,7 +126,9 @@ def run_on_new_cluster(load: Load, product: Product) -> dict[str, Any]:
         Load("deadlines", 2000, seconds=10),
         Load("gets", 1500, MB),
         Load("gets", 40_000, 100, clients=2),
-        Load("fan-out", 1500, MB),
+        Load("fan-out", 600, MB),
+        Load("fan-out", 600, MB, clients=600),
+        Load("catch-up", 1200, MB),
         Load("times-to-live", 20_000),
     ],
     ids=str,
@@ -134,4 +136,6 @@ def run_on_new_cluster(load: Load, product: Product) -> dict[str, Any]:
 def test_the_full_load_gets_no_error_that_etcd_does_not_return(load: Load) -> None:
     etcd_binary("etcd", NEWER_ETCD, build=True)
     expected = run_on_new_cluster(load, Etcd(NEWER_ETCD))
-    assert_served(load, run_on_new_cluster(load, Dqlite()), error_kinds(expected))
+    # On a small machine, etcd's requests time out in its queues. This server must serve them all.
+    tolerated_errors = error_kinds(expected) if load.scenario == "deadlines" else set()
+    assert_served(load, run_on_new_cluster(load, Dqlite()), tolerated_errors)

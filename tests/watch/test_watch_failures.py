@@ -16,7 +16,7 @@ from dqlite_py.errors import (
     ServerStopped,
     TooManyRequests,
 )
-from dqlite_py.loop.client_context import CURRENT_CLIENT
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.watch.hub import WatchLimits
 from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
 from tests.kit.watching import WatchClient
@@ -179,5 +179,24 @@ def test_catching_up_is_scheduled_as_a_separate_client(monkeypatch: pytest.Monke
         await world.quiet()
         assert len(client.events()) == 100
         assert set(askers) == {world.hub}
+
+    watching(scenario)
+
+
+def test_a_client_with_paused_streams_catches_up_only_when_they_resume() -> None:
+    async def scenario(world: WatchHarness) -> None:
+        revision = world.store.commit((b"k", b"past"))
+        await world.quiet()
+        other, connection = world.client(), ClientState()
+        connection.streams_paused = True
+        CURRENT_CLIENT.set(connection)
+        paused = world.client()
+        for client in (other, paused):
+            client.create(b"k", start_revision=revision)
+        await world.quiet()
+        assert (other.events(), paused.events()) == ([(revision, b"k", b"past")], [])
+        connection.resume_streams()
+        await world.quiet()
+        assert paused.events() == other.events()
 
     watching(scenario)

@@ -105,7 +105,7 @@ class GrpcLimits:
     # For requests; responses are unlimited (etcd's defaults).
     max_message_bytes: int = 2 * 1024 * 1024
     stream_queue_bytes: int = 64 * 1024  # of queued responses, beyond which the handler waits
-    max_incomplete_request_bytes: int = 256 * 1024 * 1024  # across all connections
+    max_incomplete_request_bytes: int = 192 * 1024 * 1024  # across all connections
 
 
 class CallObserver(Protocol):

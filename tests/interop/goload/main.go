@@ -179,6 +179,16 @@ func (l *load) fanOut() {
 	l.atOnce(*count, func(_ *clientv3.Client, number int) error { return receive(streams[number]) })
 }
 
+// catchUp delivers one large past event to many watch streams.
+func (l *load) catchUp() {
+	revision := must(l.clients[0].Put(l.ctx, "past", randomValue())).Header.Revision
+	l.atOnce(*count, func(client *clientv3.Client, _ int) error {
+		watcher := clientv3.NewWatcher(client)
+		defer watcher.Close()
+		return receive(watcher.Watch(l.ctx, "past", clientv3.WithRev(revision)))
+	})
+}
+
 // deadlines makes calls that give up after 1 to 100 ms. Half of them announce no deadline.
 // One call in a hundred waits for the server's response.
 func (l *load) deadlines() {
@@ -231,7 +241,7 @@ func main() {
 	began := time.Now()
 	map[string]func(){
 		"renewals": run.renewals, "times-to-live": run.timesToLive, "puts": run.puts, "gets": run.gets,
-		"watches": run.watches, "fan-out": run.fanOut, "deadlines": run.deadlines,
+		"watches": run.watches, "fan-out": run.fanOut, "catch-up": run.catchUp, "deadlines": run.deadlines,
 	}[*scenario]()
 	run.report.Seconds = time.Since(began).Seconds()
 	for attempt := 0; attempt < 10; attempt++ { // the cluster may still be electing a leader
