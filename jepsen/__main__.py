@@ -26,7 +26,7 @@ from jepsen.run import CANNOT_RUN_EXIT, CannotRun, Options, execute, last_commit
 from jepsen.summary import NOT_RUN, read_outcomes, summary_page
 from jepsen.workloads import TLS, plain_workloads
 
-PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "dqlite-released", "etcd", "etcd-debian"])
+PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "dqlite-released", "dqlite-0.3.0", "etcd", "etcd-debian"])
 WORKLOADS = click.Choice([*plain_workloads(), *(name + TLS for name in plain_workloads())])
 NEMESES = click.Choice(list(all_nemeses()))
 

@@ -38,7 +38,8 @@ def run_control(control: Control, time_limit_s: float, seed: int, log: Callable[
             nemesis=control.nemesis,
             time_limit_s=time_limit_s,
             seed=seed,
-            fault=control.name,
+            product=control.release or Options.product,
+            fault=None if control.release else control.name,
             clients=control.clients,
             rate_per_s=control.rate_per_s,
         )

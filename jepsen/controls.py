@@ -20,6 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from jepsen.nodes.products import THIRD_RELEASE
+
 WATCH_SWAP_EVERY = 7
 LEASE_LATE_S = 60.0
 RIGHTS_LATE_S = 1.0
@@ -31,15 +33,19 @@ MISSING_ENTRIES = 20
 
 @dataclass(frozen=True)
 class Control:
-    """A deliberate fault, its description, and the workload and nemesis that must detect it."""
+    """A deliberate fault, its description, and the workload and nemesis that must detect it.
+
+    Either ``install`` patches the fault into the checkout, or ``release`` names a product that had it.
+    """
 
     name: str
     description: str
     workload: str
     nemesis: str
-    install: Callable[[], None]
+    install: Callable[[], None] = lambda: None
     clients: int = 12
     rate_per_s: float = 120.0
+    release: str = ""
 
 
 def _patch(owner: object, original: Any, replacement: object) -> None:
@@ -408,6 +414,27 @@ CONTROLS = {
         Control("archive-times", "changes get the time at which they are archived", "rewind", "outage", _archive_times),
         Control("own-clock", "the leader stamps entries with its own clock", "rewind", "clock-skew", _own_clock),
         Control("former-timeline", "a rewind ignores that the cluster was reset", "rewind", "reset", _former_timeline),
+        Control(
+            "lagging-commit",
+            "a snapshot of a stopped member ends at the stored commit index",
+            "rewind",
+            "stopped-snapshot",
+            release=THIRD_RELEASE,
+        ),
+        Control(
+            "mixed-histories",
+            "a rewind starts from a snapshot of another history",
+            "rewind",
+            "old-copies",
+            release=THIRD_RELEASE,
+        ),
+        Control(
+            "blocked-cleanup",
+            "an archive that fills the disk is never pruned",
+            "rewind",
+            "backup-disk-full",
+            release=THIRD_RELEASE,
+        ),
     )
 }
 

@@ -3,7 +3,8 @@
 The ``cut`` events of a history divide it into timelines, one for each cluster. A state of a
 timeline consists of everything that the timeline inherited at its cut and a prefix of its own
 writes. The inherited part is what a linearizable read of the new cluster returned, and it must
-itself be a state of the previous timeline.
+itself be a state of the previous timeline. If older copies replace the data directories, the new
+timeline keeps the cluster id of the previous one.
 
 Times are Unix seconds on the tester's clock, which no nemesis changes.
 """
@@ -23,6 +24,12 @@ from jepsen.history import FAIL, NEMESIS, NEVER, Event, Operation
 
 EPOCH = "epoch"
 """The event whose detail is the Unix time at which it was recorded."""
+STOPPED = "stopped-snapshots"
+"""The event that describes the snapshots of stopped members."""
+FORKED = "forked"
+"""The event that describes a snapshot taken after older copies replaced the data directories."""
+FILLED = "filled"
+"""The event that describes how a server behaved while its archive filled its disk."""
 TOLERANCE_S = 2.0
 WINDOW_MARGIN_S = 1.0
 """A moment this far from both ends of a listed window must be recoverable."""
@@ -59,6 +66,11 @@ class Timeline:
     acknowledged: dict[int, Operation] = field(default_factory=dict)
     inherited: set[int] | None = None  # None until a state of it has been observed
 
+    @property
+    def is_fork(self) -> bool:
+        """Whether this timeline continues an older copy of its parent, under the same cluster id."""
+        return self.cut is not None and bool(self.cut.value["detail"].get("keeps_id"))
+
     def is_current_at(self, moment_s: float) -> bool:
         """Return whether this was the running cluster at a moment, within the tolerance."""
         return self.begins_s - TOLERANCE_S <= moment_s <= self.ends_s + TOLERANCE_S
@@ -69,6 +81,8 @@ def check_rewinds(operations: Sequence[Operation], events: Sequence[Event]) -> R
     checker = _Checker(operations, events)
     checker.check_inheritance()
     checker.check_states()
+    checker.check_stopped_snapshots()
+    checker.check_full_disks()
     checker.check_commands()
     checker.check_branch_points()
     checker.check_coverage()
@@ -79,13 +93,21 @@ class _Checker:
     def __init__(self, operations: Sequence[Operation], events: Sequence[Event]) -> None:
         self.result = Result("rewind", len(operations))
         self._operations = operations
-        actions = [event for event in events if event.process == NEMESIS]
+        actions = self._actions = [event for event in events if event.process == NEMESIS]
         epoch = next(event for event in actions if event.f == EPOCH)
         self._epoch_s: float = epoch.value["detail"] - epoch.time_ns / 1e9
         self._writes = {write.request: write for write in operations if write.f == "add"}
         self._listings = self._successful("windows")
         self._timelines = self._split_timelines([event for event in actions if event.f == CUT])
-        self._by_cluster = {timeline.cluster: timeline for timeline in self._timelines}
+        # The timeline with which each cluster began.
+        self._by_cluster = {timeline.cluster: timeline for timeline in reversed(self._timelines)}
+
+    def _events(self, f: str) -> list[tuple[Event, Any]]:
+        return [(event, event.value["detail"]) for event in self._actions if event.f == f]
+
+    def _timeline_at(self, index: int) -> Timeline:
+        """Return the timeline that was running at the event with this index."""
+        return next(each for each in reversed(self._timelines) if each.cut is None or each.cut.index < index)
 
     def _successful(self, f: str) -> list[Operation]:
         return [each for each in self._operations if each.f == f and each.is_ok]
@@ -112,14 +134,26 @@ class _Checker:
                     timeline.possible.add(operation.request)
                 if is_certain:
                     spanned[0].acknowledged[operation.request] = operation
+        for timeline in timelines:
+            if timeline.is_fork and timeline.parent is not None:
+                timeline.cluster = timeline.parent.cluster
         return timelines
 
     def check_inheritance(self) -> None:
         """Find the elements that each timeline inherited, and check them against its parent."""
-        observations = [(read.extra["cluster"], read) for read in self._successful("read")]
-        observations += [(each.response["cluster"], each) for each in self._successful("rewind")]
+        observations = [
+            (timeline, read)
+            for read in self._successful("read")
+            if (timeline := self._timeline_at(read.start)) is self._timeline_at(read.end)
+        ]
+        forked = {timeline.cluster for timeline in self._timelines if timeline.is_fork}
+        observations += [
+            (self._by_cluster[cluster], each)
+            for each in self._successful("rewind")
+            if (cluster := each.response["cluster"]) in self._by_cluster.keys() - forked
+        ]
         for timeline in self._timelines[1:]:
-            proof = next((each for name, each in observations if name == timeline.cluster), None)
+            proof = next((each for observed, each in observations if observed is timeline), None)
             if proof is None:
                 continue
             assert timeline.parent is not None
@@ -134,23 +168,81 @@ class _Checker:
         """Check the content of every successful rewind."""
         rewinds = self._successful("rewind")
         rewinds.sort(key=lambda each: (each.response["cluster"], each.response["index"]))
-        previous: tuple[Timeline, Operation, set[int]] | None = None
+        previous: dict[int, tuple[Operation, set[int]]] = {}  # by the id of the timeline
         for rewind in rewinds:
             state, elements = rewind.response, from_ranges(rewind.response["elements"])
-            timeline = self._by_cluster.get(state["cluster"])
+            timeline = self._timeline_of(elements, rewind)
             if timeline is None:
                 self.result.add("wrong timeline", f"no cluster had the id {state['cluster']}", rewind)
                 continue
             if state["damage"]:
                 self.result.add("damaged state", truncate(state["damage"]), rewind)
-            position = {"keys": state["revision"], "sql": state["index"]}
-            self._check_prefix(timeline, elements, rewind)
-            self._check_positions(timeline, elements, rewind, position, position)
-            self._check_target(timeline, elements, rewind)
-            if previous is not None and previous[0] is timeline and previous[2] - elements:
-                text = f"the state at a later index lacks {_describe_elements(previous[2] - elements)}"
-                self.result.add("not a prefix", text, previous[1], rewind)
-            previous = timeline, rewind, elements
+            self._check_state(timeline, elements, rewind)
+            earlier, had = previous.get(id(timeline), (rewind, elements))
+            if had - elements:
+                text = f"the state at a later index lacks {_describe_elements(had - elements)}"
+                self.result.add("not a prefix", text, earlier, rewind)
+            previous[id(timeline)] = rewind, elements
+
+    def _timeline_of(self, elements: set[int], rewind: Operation) -> Timeline | None:
+        """Return the timeline that a rewind claims to show.
+
+        If several have its cluster id, the state must be valid for one of those that ran at the requested moment.
+        """
+        named = [timeline for timeline in self._timelines if timeline.cluster == rewind.response["cluster"]]
+        until_s = rewind.request.get("until_s")
+        candidates = [each for each in named if until_s is not None and each.is_current_at(until_s)] or named
+        if len(candidates) < 2:
+            return next(iter(candidates), None)
+        result = self.result
+        try:
+            for timeline in candidates:
+                self.result = Result(result.checker)
+                self._check_state(timeline, elements, rewind)
+                if not self.result.counts:
+                    return timeline
+        finally:
+            self.result = result
+        return candidates[0]
+
+    def _check_state(self, timeline: Timeline, elements: set[int], rewind: Operation) -> None:
+        position = {"keys": rewind.response["revision"], "sql": rewind.response["index"]}
+        self._check_prefix(timeline, elements, rewind)
+        self._check_positions(timeline, elements, rewind, position, position)
+        self._check_target(timeline, elements, rewind)
+
+    def check_stopped_snapshots(self) -> None:
+        """Check that the most recent of some snapshots of stopped members has all that they had applied.
+
+        It may also have writes that were never committed, so it need not be a prefix of the writes.
+        """
+        for event, detail in self._events(STOPPED):
+            timeline, states = self._timeline_at(event.index), detail["states"]
+            self.result.stats["stopped_snapshots"] = self.result.stats.get("stopped_snapshots", 0) + len(states)
+            if problems := [problem for state in states for problem in state["damage"]]:
+                self.result.add("damaged state", truncate(problems), indexes=[event.index])
+                continue
+            elements = from_ranges(max(states, key=lambda state: (state["term"], state["index"]))["elements"])
+            applied = {
+                element
+                for element, write in timeline.acknowledged.items()
+                if write.extra["order"] <= detail["had"].get(write.key, 0)
+            }
+            if lost := (applied | (timeline.inherited or set())) - elements:
+                text = f"the snapshot of a stopped member lacks {_describe_elements(lost)}"
+                self.result.add("missing write", text, indexes=[event.index])
+            if timeline.inherited is not None and (extra := elements - timeline.possible - timeline.inherited):
+                text = f"the snapshot of a stopped member has {_describe_elements(extra)}"
+                self.result.add("foreign write", text, indexes=[event.index])
+
+    def check_full_disks(self) -> None:
+        """Check that writes resumed whenever the archive filled the disk, and that deletions were reported."""
+        for event, detail in self._events(FILLED):
+            if not detail["has_resumed"]:
+                text = f"writes were refused for {detail['refused_s']} s, with {detail['archive_bytes']} bytes archived"
+                self.result.add("writes stay refused", text, indexes=[event.index])
+            elif not detail["is_reported"]:
+                self.result.add("unreported deletion", "`status` names no deleted backup", indexes=[event.index])
 
     def _check_prefix(self, timeline: Timeline, elements: set[int], proof: Operation) -> None:
         """Check that ``elements`` are the timeline's inheritance and a prefix of its writes."""
@@ -229,10 +321,13 @@ class _Checker:
     def check_commands(self) -> None:
         """Check that no command crashed, and that no rewind into a listed window was refused."""
         starts = [listing.start for listing in self._listings]
+        forked = {timeline.cluster for timeline in self._timelines if timeline.is_fork}
         for command in self._operations:
             if command.f not in ("rewind", "windows", "catch-up", "verify") or command.is_ok:
                 continue
             error = "" if command.completion is None else command.completion.error or ""
+            if command.f == "verify" and command.request in forked and command.extra.get("is_refusal"):
+                continue  # the backups of two histories do contradict each other
             if command.f != "rewind" or not command.extra.get("is_refusal"):
                 self.result.add(f"{command.f} failed", error, command)
                 continue
@@ -260,11 +355,15 @@ class _Checker:
         rewinds = [each for each in self._operations if each.f == "rewind"]
         final = Counter(each.is_ok for each in rewinds if each.extra.get("is_final"))
         windows = self._listings[-1].response if self._listings else []
+        # Servers stop archiving after a fork, and delete the oldest backups on a full disk.
+        filled = max((event.index for event, _ in self._events(FILLED)), default=0)
         covered = Counter(
             any(row["from"] <= self._time_s(write.completion) <= row["until"] for row in own)
             for timeline in self._timelines
+            if not timeline.is_fork
             for own in [[row for row in windows if row["timeline"] == timeline.cluster]]
             for write in timeline.acknowledged.values()
+            if write.start > filled
         )
         shares = {
             "final_rewinds_succeeded": round(final[True] / max(1, final.total()), 3),

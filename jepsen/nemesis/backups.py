@@ -12,6 +12,7 @@ from jepsen.nemesis.kill import Kill, KillAll, KillMajority, KillOne
 from jepsen.nemesis.member import MemberChurn
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.nemesis.partition import REPLACED_S, DeposedLeader, Halves, IsolatedLeader, OneWay
+from jepsen.nemesis.stopped_members import StoppedSnapshot
 from jepsen.net.partitions import isolated
 from jepsen.nodes.backups import Backups, CommandFailed, set_reachable
 from jepsen.nodes.node_setup import NemesisNeeds
@@ -130,6 +131,7 @@ FAULTS = (
     Halves,
     OneWay,
     StaleSnapshot,
+    StoppedSnapshot,
     MemberChurn,
     MemberChurn,
     Reset,

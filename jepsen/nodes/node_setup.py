@@ -12,6 +12,7 @@ from pathlib import Path
 
 from jepsen.client import Login
 from jepsen.nodes import backups, released
+from jepsen.nodes.address import Address
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
 from jepsen.nodes.clock import WallClock
@@ -43,6 +44,7 @@ class NemesisNeeds:
     released: str = ""  # the commit of the release that members start on, if any
     loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
     backups: bool = False  # members archive their changes in a shared directory
+    backups_on_data_disk: bool = False  # that directory and the data are on one small disk
 
     def combined_with(self, other: NemesisNeeds) -> NemesisNeeds:
         """Return the combined requirements of both."""
@@ -58,6 +60,7 @@ class NemesisNeeds:
             released=self.released or other.released,
             loses_writes=self.loses_writes or other.loses_writes,
             backups=self.backups or other.backups,
+            backups_on_data_disk=self.backups_on_data_disk or other.backups_on_data_disk,
         )
 
 
@@ -67,7 +70,7 @@ def why_cannot_run(needs: NemesisNeeds, product: Product, *, can_lose_packets: b
         return f"{product.name} bypasses libc, so the fault library cannot be preloaded"
     if needs.certificates and not secure:
         return NO_CERTIFICATES
-    if needs.small_disk and os.geteuid() != 0:
+    if (needs.small_disk or needs.backups_on_data_disk) and os.geteuid() != 0:
         return "mounting a small disk needs root"
     if needs.packets and not can_lose_packets:
         return "packets can be lost only between network namespaces"
@@ -108,6 +111,8 @@ class NodeSetup:
             node.flags = self.certificates.issue(node.name, node.address.host)
             node.credentials = self.certificates.credentials()
             node.client_files = self.certificates.client_files()
+        if self.needs.backups_on_data_disk:
+            _share_small_disk(node.address, self.ledger)
         if self.needs.backups:
             node.flags = [*node.flags, *backups.attach(node.address)]
         if self.needs.small_disk:
@@ -138,6 +143,15 @@ def mount_small_disk(directory: Path, ledger: ResourceLedger) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise RuntimeError(f"no small disk: {done.stderr.strip()}")
+
+
+def _share_small_disk(address: Address, ledger: ResourceLedger) -> None:
+    """Put the data directory of a cluster's only member, and the backup directory, on one small disk."""
+    disk = address.directory / "disk"
+    mount_small_disk(disk, ledger)
+    for link in (address.data_dir, address.directory.parent / backups.DIRECTORY):
+        (disk / link.name).mkdir(0o700)
+        link.symlink_to(disk / link.name)
 
 
 def free_bytes(directory: Path) -> int:

@@ -21,6 +21,7 @@ from jepsen.nodes.address import Address
 SECRET = "jepsen-token"
 WITH_WITNESS = "dqlite-witness"
 RELEASE = "dqlite-released"
+THIRD_RELEASE = "dqlite-0.3.0"
 DEBIAN_ETCD = "JEPSEN_ETCD_DEBIAN"
 """The environment variable that points to Debian's etcd binary if it is not installed."""
 
@@ -159,14 +160,15 @@ class DqliteWithWitness(Dqlite):
 
 
 class ReleasedDqlite(Dqlite):
-    """The servers of the last release, which show whether a checker finds a known fault."""
+    """The servers of a release, which show whether a checker finds a known fault."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = RELEASE) -> None:
         super().__init__()
-        self.name = RELEASE
+        self.name = name
+        self._commit = {RELEASE: released.SECOND, THIRD_RELEASE: released.THIRD}[name]
 
     def environment(self) -> Mapping[str, str]:
-        return {**super().environment(), **released.environment(released.COMMITS[-1])}
+        return {**super().environment(), **released.environment(self._commit)}
 
 
 def packaged_etcd() -> str:
@@ -201,10 +203,10 @@ def find_product(
         return Dqlite(fault, together=together, lowered=lowered)
     if fault is not None:
         raise ValueError("only this project's server has builds with faults")
-    if name == RELEASE:
-        return ReleasedDqlite()
+    if name in (RELEASE, THIRD_RELEASE):
+        return ReleasedDqlite(name)
     if name == "etcd":
         return Etcd(name, packaged_etcd())
     if name == "etcd-debian":
         return Etcd(name, debian_etcd())
-    raise ValueError(f"no such product: {name} (dqlite, {WITH_WITNESS}, {RELEASE}, etcd, etcd-debian)")
+    raise ValueError(f"no such product: {name} (dqlite, {WITH_WITNESS}, {RELEASE}, {THIRD_RELEASE}, etcd, etcd-debian)")

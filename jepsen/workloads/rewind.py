@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import itertools
 import json
-import sqlite3
+import threading
 import time
-import zipfile
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -21,26 +19,28 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
+from jepsen.checkers.prefix import CUT
 from jepsen.checkers.result import Result
-from jepsen.checkers.rewind import EPOCH, TOLERANCE_S, WINDOW_MARGIN_S, check_rewinds, to_ranges
+from jepsen.checkers.rewind import EPOCH, FILLED, FORKED, TOLERANCE_S, WINDOW_MARGIN_S, check_rewinds, to_ranges
 from jepsen.client import EtcdClient
 from jepsen.controls import SMALL_PARTS
-from jepsen.history import FAIL, OK, Event, Operation
+from jepsen.history import FAIL, NEMESIS, OK, Event, Operation
 from jepsen.nodes.backups import Backups, CommandFailed, Window
 from jepsen.nodes.process import NotReady
 from jepsen.nodes.products import RELEASE
+from jepsen.snapshot_content import BULK_ROWS, DATABASE, PREFIX, read_elements
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session
 from jepsen.workloads.sql import SharedDatabase, StatementRefused, statement
 from jepsen.workloads.workload import RunSize, Workload
 
-PREFIX = b"rewind/"
 LARGE_SHARE = 0.03  # of SQL transactions
-BULK_ROWS, BULK_ROW_BYTES = 50, 1900  # more than the lowered size of one log entry
+BULK_ROW_BYTES = 1900  # all rows together are more than the lowered size of one log entry
 REWIND_PAUSE_S = 1.5
 REWINDS_PER_LISTING = 3
 RECENT_S = (4.0, 15.0, 60.0)
 FINAL_REWINDS = (4, 60)  # minimum and maximum; in between, one per five seconds of the run
 CATCH_UP_TIMEOUT_S = 60.0
+BISECTIONS = 6
 SCHEMA = (
     "CREATE TABLE element(position INTEGER PRIMARY KEY, id, is_large)",
     "CREATE TABLE bulk(mark, filler)",
@@ -54,7 +54,7 @@ Target = dict[str, Any]
 class Rewinds(Workload):
     """Writes to both stores, and rewinds to random points during and after the run."""
 
-    name = "rewind"
+    name = DATABASE
     needs_sql = True
     may_lose_writes = True
     archives = True
@@ -66,7 +66,10 @@ class Rewinds(Workload):
         self._elements = itertools.count()
         self._rewinds = itertools.count()
         self._began_s = time.time()
-        self._read_clusters: set[str] = set()
+        self._read_at_cuts: set[int] = set()  # the numbers of cuts after which a read has succeeded
+        self._seen_events = self._cuts = 0
+        self._counting = threading.Lock()
+        self._inserts: list[tuple[float, float, int]] = []  # the start, end and log index of each
         self._recent_puts: deque[Target] = deque(maxlen=500)
         self._last_write_s = 0.0
         self._windows: list[Window] = []
@@ -102,26 +105,32 @@ class Rewinds(Workload):
         if self._has_timelines:
             self._wait_for_archive(session)
         self._list_windows(session)
+        forks = _details(session, FORKED)
+        for fork in forks:
+            self._rewind_to_twin(session, fork)
+        # Backups that were given up for space are not expected to be recoverable.
+        self._began_s = max([self._began_s, *(fill["ended_s"] for fill in _details(session, FILLED))])
         min_rewinds, max_rewinds = FINAL_REWINDS
         for number in range(min(max_rewinds, max(min_rewinds, int(self.scale.time_limit_s / 5)))):
             choose = self._any_moment if number % 2 else self._listed_moment
             self._rewind(session, choose(session.random), is_final=True)
         self._list_windows(session)
         if self._has_timelines:
-            _record(session, "verify", None, lambda: self._backups.run("verify")[-1000:])
+            self._verify(session, {fork["cluster"] for fork in forks})
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_rewinds(operations, events)]
 
     # --- writing ----------------------------------------------------------------------------------
     def _write(self, session: Session) -> None:
-        element = next(self._elements)
+        element, began_s, cuts = next(self._elements), time.time(), self._count_cuts(session)
         if session.random.random() < 0.5:
             is_large = session.random.random() < LARGE_SHARE
             call = partial(self._insert, element=element, is_large=is_large)
-            session.perform("add", call, key="sql", value=element, extra={"is_large": is_large})
+            response = session.perform("add", call, key="sql", value=element, extra={"is_large": is_large})
+            if response is not None and response.extra is not None:
+                self._inserts.append((began_s, time.time(), response.extra["order"]))
             return
-        began_s = time.time()
         response = session.perform("add", partial(_put, element=element), key="keys", value=element)
         if response is None or response.extra is None:
             return
@@ -129,8 +138,16 @@ class Rewinds(Workload):
         self._last_write_s = began_s
         self._recent_puts.append({"revision": response.extra["order"], "timeline": cluster})
         read = partial(self._read, cluster=cluster)
-        if cluster not in self._read_clusters and session.perform("read", read, reads_only=True):
-            self._read_clusters.add(cluster)
+        if cuts not in self._read_at_cuts and session.perform("read", read, reads_only=True):
+            self._read_at_cuts.add(cuts)
+
+    def _count_cuts(self, session: Session) -> int:
+        """Return the number of cuts so far. A cluster keeps its id at some of them."""
+        with self._counting:
+            events = session.history.events[self._seen_events :]
+            self._seen_events += len(events)
+            self._cuts += sum(event.f == CUT for event in events)
+            return self._cuts
 
     def _insert(self, client: EtcdClient, element: int, *, is_large: bool) -> Reply:
         statements = [statement("INSERT INTO element VALUES(NULL, ?, ?)", element, int(is_large))]
@@ -190,7 +207,35 @@ class Rewinds(Workload):
         if self._has_timelines:
             self._windows = _record(session, "windows", None, self._backups.windows) or []
 
-    def _rewind(self, session: Session, target: Target, *, is_final: bool = False) -> None:
+    def _verify(self, session: Session, forked: set[str]) -> None:
+        """Verify all backups; each timeline alone if some have two histories, which may fail the verification."""
+        timelines = sorted({row["timeline"] for row in self._windows}) if forked else [None]
+        for timeline in timelines:
+            flags = [f"--timeline={timeline}"] * bool(timeline)
+            _record(session, "verify", timeline, partial(self._run_verify, flags))
+
+    def _run_verify(self, flags: Sequence[str]) -> str:
+        return self._backups.run("verify", *flags)[-1000:]
+
+    def _rewind_to_twin(self, session: Session, fork: dict[str, Any]) -> None:
+        """Rewind to the moment at which an abandoned history had the same index as a snapshot of its successor.
+
+        Only there does no page contradict that snapshot, so a random moment rarely shows a confusion of the two.
+        """
+        index, (from_s, until_s) = fork["index"], fork["abandoned"]
+        inserts = [insert for insert in self._inserts if from_s < insert[1] < until_s]
+        low_s = max((began_s for began_s, _, order in inserts if order <= index), default=None)
+        high_s = min((ended_s for _, ended_s, order in inserts if order > index), default=None)
+        for _ in range(BISECTIONS):
+            if low_s is None or high_s is None:
+                return
+            middle_s = (low_s + high_s) / 2
+            state = self._rewind(session, {"until_s": middle_s})
+            if state is None or state["index"] == index:
+                return
+            low_s, high_s = (middle_s, high_s) if state["index"] < index else (low_s, middle_s)
+
+    def _rewind(self, session: Session, target: Target, *, is_final: bool = False) -> Any:
         flags = [f"--{name}={target[name]}" for name in ("revision", "timeline") if name in target]
         if "until_s" in target:
             flags.append(f"--until={datetime.fromtimestamp(target['until_s'], UTC).isoformat()}")
@@ -200,9 +245,14 @@ class Rewinds(Workload):
                 path = Path(scratch, "rewound.zip")
                 (row,) = json.loads(self._backups.run("rewind", path, *flags, "-o", "json"))
                 position = {name: row[name] for name in ("cluster", "index", "revision")}
-                return position | _content(path, self.name)
+                return position | read_elements(path)
 
-        _record(session, "rewind", target, rewind, is_final=is_final)
+        return _record(session, "rewind", target, rewind, is_final=is_final)
+
+
+def _details(session: Session, f: str) -> list[Any]:
+    """Return the details of the nemesis's events of one kind."""
+    return [event.value["detail"] for event in session.history.events if event.process == NEMESIS and event.f == f]
 
 
 def _until(row: Window) -> float:
@@ -225,48 +275,3 @@ def _record(session: Session, f: str, value: Any, command: Callable[[], Any], **
         return None
     session.history.complete(invocation, OK, result)
     return result
-
-
-def _content(path: Path, database: str) -> dict[str, Any]:
-    """Return the elements of a snapshot, read with ``sqlite3``, and any damage found in it."""
-    with zipfile.ZipFile(path) as archive:
-        archive.extractall(path.parent)
-    elements: list[int] = []
-    damage: list[str] = []
-    readers = {"etcd.sqlite": _keys_in, f"sql/{database}.sqlite": _rows_in}
-    for name, read in readers.items():
-        if not (path.parent / name).exists():  # a moment before the database was created
-            continue
-        try:
-            with closing(sqlite3.connect(path.parent / name)) as connection:
-                checked = connection.execute("PRAGMA integrity_check").fetchall()
-                damage += [f"{name}: {text}" for (text,) in checked if text != "ok"]
-                elements += read(connection)
-        except sqlite3.DatabaseError as error:
-            damage.append(f"{name}: {error}")
-    if len(set(elements)) < len(elements):
-        damage.append("an element appears twice")
-    return {"elements": to_ranges(set(elements)), "damage": damage}
-
-
-def _keys_in(connection: sqlite3.Connection) -> list[int]:
-    if not _has_table(connection, "revisions"):
-        return []
-    keys = [key for (key,) in connection.execute("SELECT key FROM revisions")]
-    return [int(key.removeprefix(PREFIX)) for key in keys if key.startswith(PREFIX)]
-
-
-def _rows_in(connection: sqlite3.Connection) -> list[int]:
-    """Return the elements; raises DatabaseError if a large transaction is there only in part."""
-    if not _has_table(connection, "element"):
-        return []
-    rows = connection.execute("SELECT id, is_large FROM element ORDER BY position").fetchall()
-    last_large = next((element for element, is_large in reversed(rows) if is_large), None)
-    marks = connection.execute("SELECT mark, count(*) FROM bulk GROUP BY mark").fetchall()
-    if marks != [(last_large, BULK_ROWS)]:
-        raise sqlite3.DatabaseError(f"transaction {last_large} is torn: the marks are {marks}")
-    return [element for element, _ in rows]
-
-
-def _has_table(connection: sqlite3.Connection, name: str) -> bool:
-    return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [name]).fetchall())

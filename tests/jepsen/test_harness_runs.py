@@ -21,6 +21,7 @@ from jepsen.workloads.session import Session
 from jepsen.workloads.sql_append import SqlAppends
 from jepsen.workloads.sql_bank import SqlBank
 from jepsen.workloads.workload import RunSize, Workload
+from tests.kit.requirements import MOUNTS
 
 SECONDS = 8.0
 FEW_SECONDS = 4.0
@@ -62,6 +63,9 @@ class AllSql(Workload):
         ("kv", "upgrade", SECONDS),
         ("register", "partition-leader", FEW_SECONDS),
         pytest.param("rewind", "outage", SECONDS, marks=pytest.mark.long),
+        pytest.param("rewind", "stopped-snapshot", 20.0, marks=pytest.mark.long),
+        pytest.param("rewind", "old-copies", 20.0, marks=pytest.mark.long),
+        pytest.param("rewind", "backup-disk-full", 20.0, marks=[pytest.mark.long, pytest.mark.requires(MOUNTS)]),
         pytest.param("rewind", "disasters", 150.0, marks=pytest.mark.long),
         ("lock", "pause-leader", FEW_SECONDS),
         ("auth-tls", "certificates", FEW_SECONDS),

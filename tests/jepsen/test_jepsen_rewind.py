@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.result import Result
-from jepsen.checkers.rewind import EPOCH, check_rewinds, from_ranges, to_ranges
+from jepsen.checkers.rewind import EPOCH, FILLED, STOPPED, check_rewinds, from_ranges, to_ranges
 from jepsen.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, pair_events
 
 
@@ -22,13 +22,13 @@ class History:
     def __init__(self) -> None:
         self.events: list[Event] = []
         self._now_s = 0.0
-        self._action(EPOCH, 0.0)
+        self.action(EPOCH, 0.0)
 
     def _add(self, kind: str, process: int, f: str, **fields: Any) -> None:
         time_ns = round(self._now_s * 1e9)
         self.events.append(Event(len(self.events), time_ns, kind, process, f, **fields))
 
-    def _action(self, f: str, detail: Any) -> None:
+    def action(self, f: str, detail: Any) -> None:
         self._add(INFO, NEMESIS, f, value={"nemesis": "test", "detail": detail})
 
     def do(self, f: str, request: Any, response: Any, kind: str = OK, **extra: Any) -> None:
@@ -41,8 +41,8 @@ class History:
             self._now_s = element
             self.do("add", element, element, kind, order=element, cluster=cluster)
 
-    def branch(self, cluster: str, inherited: Iterable[int], **had: int) -> None:
-        self._action("cut", {"last": {}, "had": had})
+    def branch(self, cluster: str, inherited: Iterable[int], *, keeps_id: bool = False, **had: int) -> None:
+        self.action("cut", {"last": {}, "had": had, "keeps_id": keeps_id})
         self.do("read", None, {"elements": to_ranges(inherited)}, cluster=cluster)
 
     def rewind(self, request: dict[str, Any], elements: Iterable[int], **state: Any) -> None:
@@ -73,7 +73,7 @@ def two_timelines(inherited: set[int] | None = None, **had: int) -> History:
     """Cluster a commits 1 to 20; cluster b inherits 1 to 15 and commits 30 to 40."""
     history = History()
     history.write("a", range(1, 21))
-    history.branch("b", inherited or upto(15), **had)
+    history.branch("b", inherited or upto(15), keeps_id=False, **had)
     history.write("b", range(30, 41))
     return history
 
@@ -194,3 +194,59 @@ def test_a_product_that_recovers_too_little_does_not_pass(refusals: int, windows
 def test_ranges_preserve_a_set(seed: int) -> None:
     elements = set(Random(seed).sample(range(100), 70))
     assert from_ranges(to_ranges(elements)) == elements
+
+
+@pytest.mark.parametrize(
+    ("request_", "elements", "is_valid"),
+    [
+        ({"until_s": 15.5}, upto(15), True),
+        ({"until_s": 35.5}, upto(10) | set(range(30, 36)), True),
+        ({"until_s": 20.5}, upto(10), True),  # within the tolerance of the replacement
+        ({"revision": 32, "timeline": "a"}, upto(10) | {30, 31, 32}, True),
+        ({"until_s": 15.5}, upto(10) | {30, 31}, False),
+        ({"until_s": 35.5}, upto(20), False),
+        ({"revision": 32, "timeline": "a"}, upto(20) | {30, 31, 32}, False),
+    ],
+)
+def test_a_cluster_id_with_two_histories_must_rewind_to_exactly_one(
+    request_: dict[str, Any], elements: set[int], is_valid: bool
+) -> None:
+    history = History()
+    history.write("a", range(1, 21))
+    history.branch("a", upto(10), keeps_id=True)
+    history.write("a", range(30, 41))
+    history.rewind(request_, elements)
+    assert (not history.check().kinds()) is is_valid
+
+
+@pytest.mark.parametrize(
+    ("states", "kinds"),
+    [
+        ([(2, 10, upto(10))], set()),
+        ([(2, 12, upto(12) | {21})], set()),  # with a write of unknown outcome
+        ([(1, 30, upto(5)), (2, 10, upto(10))], set()),
+        ([(2, 9, upto(9))], {"missing write"}),
+        ([(2, 10, upto(10) | {99})], {"foreign write"}),
+    ],
+)
+def test_the_most_recent_snapshot_of_stopped_members_must_have_what_they_applied(
+    states: list[tuple[int, int, set[int]]], kinds: set[str]
+) -> None:
+    history = History()
+    history.write("a", range(1, 21))
+    history.write("a", [21], INFO)
+    saved = [{"term": term, "index": index, "elements": to_ranges(has), "damage": []} for term, index, has in states]
+    history.action(STOPPED, {"had": {"keys": 10, "sql": 10}, "states": saved})
+    assert history.check().kinds() == kinds
+
+
+@pytest.mark.parametrize(
+    ("has_resumed", "is_reported", "kinds"),
+    [(True, True, set()), (False, False, {"writes stay refused"}), (True, False, {"unreported deletion"})],
+)
+def test_writes_must_resume_after_the_archive_filled_the_disk(
+    has_resumed: bool, is_reported: bool, kinds: set[str]
+) -> None:
+    history = History()
+    history.action(FILLED, {"has_resumed": has_resumed, "is_reported": is_reported, "refused_s": 1, "archive_bytes": 1})
+    assert history.check().kinds() == kinds
