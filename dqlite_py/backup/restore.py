@@ -269,9 +269,10 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> tuple[int, ExternalAc
             if newest > saved:
                 compacted = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
                 compaction.set_compact_revision(session, newest, compacted, newest)
-            return newest, read_external_access(session)
+            access = read_external_access(session)
     except apsw.Error as error:
         raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
+    return newest, access
 
 
 def initial_state_with_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -20,6 +20,9 @@ from dqlite_py.webhooks import table as webhook_table
 
 log = logging.getLogger(__name__)
 
+# Page checksums are not verified here, so a damaged row can have any shape and any types.
+_DAMAGE: Final = (CorruptFile, DiskFailed, OSError, apsw.Error, ValueError, TypeError, LookupError)
+
 
 class ExternalAccess(NamedTuple):
     """The state of a primary database on which programs outside the cluster depend."""
@@ -32,8 +35,8 @@ class ExternalAccess(NamedTuple):
 def read_external_access(session: SqlConnection) -> ExternalAccess:
     """Read the webhooks and the access control of a primary database."""
     auth, now_s = tables.load_state(session), time.time()
-    tokens = {key: token.user for key, token in auth.bearer_tokens.items() if not 0 < token.expires_s <= now_s}
-    return ExternalAccess(tuple(webhook_table.load(session)), tokens, auth.enabled)
+    tokens = {str(key): str(one.user) for key, one in auth.bearer_tokens.items() if not 0 < one.expires_s <= now_s}
+    return ExternalAccess(tuple(map(str, webhook_table.load(session))), tokens, auth.enabled)
 
 
 def external_access_of_stopped_member(datadir: DataDir, disk: Disk) -> ExternalAccess | None:
@@ -44,7 +47,7 @@ def external_access_of_stopped_member(datadir: DataDir, disk: Disk) -> ExternalA
     try:
         with open_stopped_keyspace(datadir, disk) as session:
             return read_external_access(session)
-    except (CorruptFile, DiskFailed, OSError, apsw.Error) as error:
+    except _DAMAGE as error:
         log.warning("the current webhooks and bearer tokens cannot be read", extra={"reason": str(error)})
         return None
 

@@ -298,3 +298,14 @@ def test_many_entries_cost_little_memory() -> None:
         tracemalloc.stop()
     assert index.last == count
     assert held_bytes / count < 30  # 24 bytes, plus the arrays' spare capacity
+
+
+@pytest.mark.parametrize(("final", "expected"), [(0, 2), (1, 2), (4, 4)])
+def test_closing_raises_the_stored_commit_index_and_never_lowers_it(
+    disk: SimulatedDisk, storage: RaftStorage, final: int, expected: int
+) -> None:
+    append(storage, *entries(1, 5), state=HardState(1, 7, 2))
+    storage.close(final)
+    reopened = RaftStorage.open(disk, LOG, START, SMALL)
+    assert reopened.initial_state()[0] == HardState(1, 7, expected)
+    assert tuple(reopened.entries_from(expected + 1)) == entries(expected + 1, 5)

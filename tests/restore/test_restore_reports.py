@@ -9,7 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.side_effects import ExternalAccess, describe_reset, describe_restore
+from dqlite_py.backup.side_effects import (
+    ExternalAccess,
+    describe_reset,
+    describe_restore,
+    external_access_of_stopped_member,
+)
 from dqlite_py.backup.stopped_keyspace import open_stopped_keyspace
 from dqlite_py.cli.main import main
 from dqlite_py.journal.datadir import DataDir
@@ -17,7 +22,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_disasters import database
 from tests.integration.test_rollback import roll_back
-from tests.kit.processes import Cluster, ServerProcess, run
+from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Options
 
 
@@ -145,3 +150,30 @@ def test_the_keyspace_of_a_killed_member_is_read_up_to_the_end_of_its_log() -> N
         ):
             assert list(session.execute("PRAGMA integrity_check")) == [("ok",)]
             assert list(session.execute("SELECT key, value FROM revisions ORDER BY key")) == written
+
+
+@pytest.mark.process
+def test_damage_in_the_replaced_keyspace_never_prevents_a_report(capsys: pytest.CaptureFixture[str]) -> None:
+    seed = random.randrange(1 << 32)
+    rng = random.Random(seed)
+    with Cluster(size=1, options=Options(extra=("--snapshot-count=20",))) as cluster:
+        (member,) = cluster.start().members
+        operator = Operator(member, capsys)
+        member.client.call(rpc.AuthUserAddRequest(name="alice", options={"no_password": True}))
+        token = operator.issue_token()
+        print("seed", seed)
+        (path,) = member.address.data_dir.glob("db/*/etcd.sqlite")
+        eventually(lambda: member.client.put(b"key", b"") and token.encode() in path.read_bytes(), "a checkpoint")
+        member.terminate()
+        intact = path.read_bytes()
+        used = [at for at, byte in enumerate(intact) if byte]
+        with closing(DataDir.open(OsDisk(), str(member.address.data_dir))) as datadir:
+            for _ in range(30):
+                damaged = bytearray(intact)
+                for at in rng.sample(used, rng.choice([1, 5, 50])):
+                    damaged[at] = rng.randrange(256)
+                path.write_bytes(damaged[: rng.choice([len(intact), len(intact), rng.choice(used)])])
+                replaced = external_access_of_stopped_member(datadir, OsDisk())
+                assert list(describe_restore(ExternalAccess(["orders"]), replaced))
+            path.unlink()
+            assert external_access_of_stopped_member(datadir, OsDisk()) is None
