@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from dqlite_py.backup import segments, storage
+from dqlite_py.backup import s3, segments, storage
 from dqlite_py.backup.destination import BackupDestination, confirmed_last_index, contradicts_log
 from dqlite_py.backup.history import fingerprint_in_log, mark_in_log
 from dqlite_py.backup.inventory import BackupLister, Timeline, segment_end_ms
@@ -51,7 +51,8 @@ class LogArchiver:
     recovery.
 
     While another member archives to the same destination, this one only watches, ready to take
-    over.
+    over. While nothing is written, a directory gets a record of the idle time at each interval,
+    but a bucket, whose requests cost money, is left alone.
     """
 
     _destination: BackupDestination
@@ -69,6 +70,8 @@ class LogArchiver:
         self._builder: SegmentBuilder | None = None  # None until the first listing
         self._idle: ArchiveSegment | None = None  # this member's last segment, if it has no entries
         self._has_written = False
+        self._is_bucket = s3.is_s3_url(self._destination.location)
+        self._recoverable_index: int | None = None  # the archive's end in the last listing, if it had a base
         self._upload_at_s = self._list_at_s = 0.0
         self.archived_index = 0  # the log must be retained after it
 
@@ -108,13 +111,30 @@ class LogArchiver:
         """
         return self._builder is not None and (self._standby.is_active or not self._has_written)
 
+    @property
+    def _is_bucket_complete(self) -> bool:
+        """Whether the destination is a bucket, and has every applied entry as far as this member knows."""
+        builder, applied = self._builder, self._replica.applied_index
+        return self._is_bucket and builder is not None and builder.uploaded_through_index == applied
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether no request is needed until another entry is applied."""
+        is_confirmed = self._recoverable_index == self._replica.applied_index and not self._health.archive_error
+        return self._is_bucket_complete and self._has_written and is_confirmed
+
     async def _step(self) -> None:
         now_s = self._clock.now_s()
+        if self._is_idle:
+            self._standby.postpone_takeover(now_s)
+            if self._sampler.is_current:
+                self._record_archived(None, is_current=True)
+            return
         if now_s < self._upload_at_s:
             if self._should_write and not self._health.archive_error:
                 await self._archive_through(self._sampler.archivable_index)
             return
-        if now_s >= self._list_at_s:
+        if now_s >= self._list_at_s or self._is_bucket_complete:
             await self._refresh_listing()
         if self._should_write:
             await self._upload(is_last=False)
@@ -136,6 +156,7 @@ class LogArchiver:
         if not await self._verify_same_history(listing):
             self._builder, self._list_at_s = None, 0.0
             return
+        self._recoverable_index = listing.tails[-1].last_index if listing.tails and not listing.lacks_base else None
         if listing.lacks_base:
             self._destination.base_snapshot_needed.set()
         tail = next(filter(self._can_continue, listing.tails), None)

@@ -28,15 +28,16 @@ class CommitSampler:
         self.samples = CommitSamples()
         # Entries up to here may be archived: no later sample would date them any better.
         self.archivable_index = 0
+        self.is_current = False  # whether the last periodic read barrier succeeded
 
     async def run(self) -> None:
         """Sample regularly until cancelled."""
         await self._replica.wait_ready()
         while True:
-            is_current, _ = await self.take_sample(SAMPLE_INTERVAL_S)
+            self.is_current, _ = await self.take_sample(SAMPLE_INTERVAL_S)
             reading = self._replica.cluster_time()
             # Without a quorum nothing is committed, and `status` reports the real problem.
-            self._unreliable = self._unreliable + 1 if is_current and not reading.is_reliable else 0
+            self._unreliable = self._unreliable + 1 if self.is_current and not reading.is_reliable else 0
             is_lasting = self._unreliable > _MAX_UNRELIABLE_SAMPLES
             self._health.clock_error = reading.problem if is_lasting else ""
             await asyncio.sleep(SAMPLE_INTERVAL_S)

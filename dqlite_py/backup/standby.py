@@ -24,6 +24,10 @@ class ArchiverStandby:
         self._last_progress_s = 0.0
         self.is_active = True
 
+    def postpone_takeover(self, now_s: float) -> None:
+        """Record that there is nothing to archive, so the lack of new files is no sign of a failure."""
+        self._last_progress_s = now_s
+
     def update_role(self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float) -> bool:
         """Decide whether this member archives log entries or leaves that to another member.
 

@@ -10,6 +10,7 @@ from datetime import datetime
 from itertools import permutations
 from typing import NamedTuple
 
+from dqlite_py.backup import s3
 from dqlite_py.backup.history import HistoryMismatch, WriteChain, marks_differ
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, RecoveryWindow, Timeline, format_time
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
@@ -314,6 +315,11 @@ def _why_uncovered(reader: TimelineReader, unix_s: float) -> str:
     lifetime = timeline.backup_time_span()
     if to_ms(unix_s) < lifetime.from_ms:
         return "it has no snapshot from before that moment"
+    if to_ms(unix_s) > lifetime.until_ms and s3.is_s3_url(reader.location):
+        return (
+            "the archive ends earlier. An idle cluster uploads nothing, so omit the time if nothing was written "
+            "since; otherwise retry after the next upload"
+        )
     if to_ms(unix_s) > lifetime.until_ms:
         return "the archive ends earlier; if the cluster is running, retry after its next upload"
     return "no changes were archived then, or their commit times are unknown"

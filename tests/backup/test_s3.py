@@ -7,6 +7,7 @@ import os
 import random
 import sqlite3
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -16,6 +17,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py.backup import s3, snapshot_file, storage
+from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
@@ -25,8 +28,8 @@ from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
 from tests.backup.test_snapshot_file import ORIGIN, keyspace
 from tests.docs.pages import DOCS, code_blocks
 from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, run
-from tests.kit.products import Dqlite
+from tests.kit.processes import Cluster, ServerProcess, eventually, run
+from tests.kit.products import Dqlite, Options
 from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
@@ -257,6 +260,57 @@ def test_a_bucket_under_faults_matches_the_model(
     model.run(steps=100 if seed else 15)
     assert s3.unfinished_uploads(place) == []
     assert min(model.outcomes["succeeded"], model.outcomes["failed"]) > 0
+
+
+def wait_until_silent(proxy: FaultInjectingProxy, intervals_s: float) -> None:
+    """Return once the bucket has had no request for a time that spans many archiving intervals."""
+    count, since_s = -1, 0.0
+
+    def is_silent() -> bool:
+        nonlocal count, since_s
+        if count != len(proxy.requests):
+            count, since_s = len(proxy.requests), time.monotonic()
+        return time.monotonic() - since_s > intervals_s
+
+    eventually(is_silent, "the requests to end", 60.0)
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_an_idle_cluster_sends_no_requests_and_its_idle_time_is_recovered_later(
+    proxy: FaultInjectingProxy, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    monkeypatch.setenv("KIT_STARTS", "whole")  # the servers need this process's environment
+    (recipient,), identities = new_key()
+    flags = (f"--snapshot-dir={place}", "--snapshot-changes=200ms", f"--snapshot-recipients={recipient}")
+
+    def revision_at(unix_s: float | None) -> int:
+        target, out = RecoveryTarget(unix_s), str(tmp_path / "out.zip")
+        return write_snapshot_at(place, target, out, warn=print, identities=identities).revision
+
+    def put_and_rest(member: ServerProcess) -> int:
+        revision: int = member.client.put(b"key", b"value").header.revision
+        index, lister = member.client.status().raftAppliedIndex, BackupLister(place)
+        eventually(
+            lambda: any(
+                w.last_index >= index for one in lister.list().timelines.values() for w in one.recovery_windows()
+            ),
+            "the write to be archived",
+            60.0,
+        )
+        wait_until_silent(proxy, 1.5 * size)
+        return revision
+
+    with Cluster(Dqlite(), size, options=Options(extra=flags)) as cluster:
+        members = cluster.start().members
+        first, idle_s = put_and_rest(members[-1]), time.time()
+        assert revision_at(None) == first
+        with pytest.raises(SnapshotRefused, match="idle"):
+            revision_at(idle_s)
+        assert put_and_rest(members[-1]) == revision_at(None)
+        assert revision_at(idle_s) == first
+        if size > 1:
+            members[0].kill()  # of the members that archive, the one with the first name stays active
+            assert put_and_rest(cluster.wait_leader()) == revision_at(None)
 
 
 @pytest.mark.long
