@@ -75,6 +75,8 @@ _LEADER_BOUND_KINDS = frozenset(
 _BACKGROUND_STEP_KINDS = frozenset(
     (KvCommandKind.COMPACT_STEP, KvCommandKind.COMPACT_ROWS, KvCommandKind.DEFRAGMENT_STEP)
 )
+_DELETING_KINDS = frozenset((KvCommandKind.DELETE_RANGE, KvCommandKind.TXN))
+_REVOKING_KINDS = frozenset((KvCommandKind.LEASE_REVOKE, KvCommandKind.LEASE_EXPIRE))
 _MAX_QUICK_TXN_OPS = 16
 _HAS_CALLER_FLAG = 0x80  # set in the first byte of a forwarded command
 # Auth revision, then the length of the user name that follows.
@@ -193,11 +195,9 @@ class KvCommand:
     def may_run_long(self) -> bool:
         """Whether the command can delete any number of keys, and may therefore take minutes."""
         kind = self.kind
-        if kind is KvCommandKind.PUT or self.compare_and_put is not None:
-            return False
-        if kind is KvCommandKind.DELETE_RANGE or kind is KvCommandKind.TXN:
+        if kind in _DELETING_KINDS and self.compare_and_put is None:
             return any(deletion.range_end for deletion in deletions_in(self.request))
-        return kind is KvCommandKind.LEASE_REVOKE or kind is KvCommandKind.LEASE_EXPIRE
+        return kind in _REVOKING_KINDS
 
 
 class PrevKvCommand(KvCommand):
@@ -350,7 +350,7 @@ def decode_command(data: bytes) -> KvCommand:
 def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -> KvCommand:
     request: Any = _MESSAGE_TYPES[kind][0].FromString(message)
     update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
-    if update is None and kind is not KvCommandKind.PUT and message.startswith(_MAY_OMIT_PREV_KVS_FIELD):
+    if message.startswith(_MAY_OMIT_PREV_KVS_FIELD):
         return PrevKvCommand(kind, request, caller=caller)
     return KvCommand(kind, request, caller=caller, update=update)
 

@@ -523,25 +523,26 @@ class KeyWriter:
         cannot hold that many changes.
         """
         start, end, with_value = request.key, request.range_end, request.prev_kv
-        response, has_more = rpc_pb2.DeleteRangeResponse(), True
+        deleted, has_more = 0, True
         previous: list[KeyRow] = []
         while has_more:
             rows, size_bytes = _next_rows_to_delete(session, start, end, with_value=with_value)
             has_more = bool(end) and (len(rows) == _DELETE_BATCH_KEYS or size_bytes > _DELETE_BATCH_BYTES)
-            if has_more and not response.deleted and has_min_keys(session, start, end, UNBOUNDED_ID, self._too_many):
+            if has_more and not deleted and has_min_keys(session, start, end, UNBOUNDED_ID, self._too_many):
                 raise errors.RequestTooLarge
             if not rows:
                 break
             self._insert_tombstones(session, [row.key for row in rows])
             if attachments := [(row.lease, row.key) for row in rows if row.lease]:
                 leases.detach_keys(session, attachments)
-            response.deleted += len(rows)
+            deleted += len(rows)
             start = rows[-1].key + b"\0"
             if with_value:
                 self.prev_kvs_left_bytes -= size_bytes + _PREV_KV_OVERHEAD_BYTES * len(rows)
                 with_value = self.prev_kvs_left_bytes >= 0
                 previous += rows
         self.operations.append(DELETE_OP_MARKER)
+        response = rpc_pb2.DeleteRangeResponse(deleted=deleted)
         response.header.revision = self.revision
         if with_value:
             response.prev_kvs.extend(map(to_key_value, previous))
