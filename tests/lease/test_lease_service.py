@@ -257,6 +257,16 @@ async def test_without_any_leader_a_keepalive_times_out(leases: LeaseFixture) ->
 
 
 @running
+async def test_a_keepalive_waits_while_the_leader_is_overloaded(leases: LeaseFixture) -> None:
+    await leases.grant(5, 1)
+    leases.replica.fail_barriers = errors.TooManyRequests()
+    renewal = asyncio.create_task(leases.keep_alive(1))
+    await asyncio.sleep(1)
+    leases.replica.fail_barriers = None
+    assert await renewal == 5
+
+
+@running
 async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_barriers = errors.RequestTimeout()

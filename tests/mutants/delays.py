@@ -10,7 +10,7 @@ MUTANTS: Final = (
     Mutant(
         name="snapshot-waits-for-a-batch-that-waits-for-it",
         within="Checkpointer.drain_database",
-        old="self.snapshot_wanted.is_set() and (not drained.done())",
+        old="self.snapshot_wanted.is_set() and is_stuck",
         new="False",
         slip="every proposal is assumed to commit soon",
         breaks=('invariant "no snapshot deadlock": a batch never blocks a snapshot that its own commit waits for'),
@@ -23,8 +23,8 @@ MUTANTS: Final = (
     Mutant(
         name="slow-batch-taken-back-for-nobody",
         within="Checkpointer.drain_database",
-        old="self.snapshot_wanted.is_set() and (not drained.done())",
-        new="not drained.done()",
+        old="self.snapshot_wanted.is_set() and is_stuck",
+        new="is_stuck",
         slip="a slow batch is assumed to be stuck",
         breaks="a batch is rolled back only if a member waits for a snapshot",
         chosen_from="design",
