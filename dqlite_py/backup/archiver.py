@@ -73,6 +73,7 @@ class LogArchiver:
         self._is_bucket = s3.is_s3_url(self._destination.location)
         self._recoverable_index: int | None = None  # the archive's end in the last listing, if it had a base
         self._upload_at_s = self._list_at_s = 0.0
+        self._listing_s = 0.0  # the duration of the last listing
         self.archived_index = 0  # the log must be retained after it
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -151,7 +152,9 @@ class LogArchiver:
         began_s, cluster_id = self._clock.now_s(), self._replica.cluster_id
         listing = await run_in_backup_thread(lambda _: self._list(cluster_id))
         now_s = self._clock.now_s()
-        self._list_at_s = began_s + min((now_s - began_s) / _LISTING_SHARE, 60 + self._interval_s)
+        # The shorter of two listings counts, because one may be slow for other reasons than its size.
+        duration_s, self._listing_s = min(now_s - began_s, self._listing_s), now_s - began_s
+        self._list_at_s = began_s + min(duration_s / _LISTING_SHARE, 60 + self._interval_s)
         self._destination.record_newest_snapshot_stats(listing.timeline, self._replica.cluster_time().unix_s)
         if not await self._verify_same_history(listing):
             self._builder, self._list_at_s = None, 0.0
