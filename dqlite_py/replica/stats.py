@@ -24,7 +24,7 @@ class ReplicaStats:
     def pending_writes(self) -> int:
         """The number of writes to the primary (etcd) database that are queued or not yet committed."""
         pipeline = self._components.leadership.primary_pipeline
-        return pipeline.pending_commands if pipeline is not None else 0
+        return len(self._components.router.backlog.waiting) + (0 if pipeline is None else pipeline.pending_commands)
 
     @property
     def timed_out_reads(self) -> int:
