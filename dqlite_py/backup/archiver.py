@@ -320,10 +320,8 @@ class LogArchiver:
         period = _merged_period(idle, batch)
         batch = batch._replace(period=period or batch.period)
         identity = destination.location, destination.member_name, self._replica.cluster_id
-        now_s = self._clock.wall_s()
-        segment = await run_in_backup_thread(
-            lambda _: segments.write_segment(*identity, batch, now_s, destination.recipients)
-        )
+        recipients, now_s = await destination.current_recipients(), self._clock.wall_s()
+        segment = await run_in_backup_thread(lambda _: segments.write_segment(*identity, batch, now_s, recipients))
         self._idle = None if batch.changes else segment
         if not self._has_written:
             self._has_written = True

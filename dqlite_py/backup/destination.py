@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from dqlite_py.backup import snapshot_names, storage
@@ -27,6 +28,13 @@ class BackupDestination:
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
     # If not 0, a snapshot at this index or a later one must replace changes that take too much space.
     early_base_index: int = 0
+    update_recipients: Callable[[], Awaitable[None]] | None = None  # set if they are inherited
+
+    async def current_recipients(self) -> AgeRecipients:
+        """Return the keys to encrypt the next file to. Raises SnapshotRefused if they are unknown."""
+        if self.update_recipients is not None:
+            await self.update_recipients()
+        return self.recipients
 
     def record_newest_snapshot_stats(self, timeline: Timeline, now_s: float) -> None:
         """Record the time and size of the newest automatic snapshot in ``health``, whichever member

@@ -13,11 +13,12 @@ import json
 import logging
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from dqlite_py.backup import storage
 from dqlite_py.backup.destination import BackupDestination
-from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.encryption import ENCRYPTED_SUFFIX, AgeRecipients
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.storage import FileMissing, SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
@@ -58,7 +59,10 @@ class ClusterRecipients:
         self._keys_by_member: dict[int, list[str]] = {}  # as last reported, by the members that have any
         self._stored: dict[int, list[str]] = {}
         self._store_error = ""
+        self._responded: set[int] = set()  # since this process started
         replica.register_call(RECIPIENTS_PEER_CALL, self._serve)
+        for destination in () if own else destinations:
+            destination.update_recipients = partial(self._confirm_plaintext, destination.location)
 
     async def start(self) -> None:
         """Determine the recipients. No backup may be written before this returns."""
@@ -79,10 +83,27 @@ class ClusterRecipients:
     async def _serve(self, _payload: bytes) -> bytes:
         return json.dumps(self._own).encode()
 
+    def _other_servers(self) -> set[int]:
+        return {one.id for one in self._replica.members() if one.id != self._replica.member_id and not one.is_witness}
+
+    async def _confirm_plaintext(self, location: str) -> None:
+        """Before a file is written in plaintext, query the members that have connected since the last poll.
+
+        Raises SnapshotRefused if none has responded yet, and the destination has encrypted backups.
+        """
+        if self._health.recipients or not (unknown := self._other_servers() - self._responded):
+            return
+        await asyncio.gather(*map(self._query, unknown & self._replica.stats.connected_peers()))
+        if not self._responded and await run_in_backup_thread(lambda _: _has_encrypted_files(location)):
+            raise SnapshotRefused(
+                reason=f"{location} has encrypted backups, but --snapshot-recipients is not set and no other member "
+                "has reported its keys yet. Start another member, or add the setting"
+            )
+
     async def _refresh(self) -> None:
-        replica = self._replica
-        others = {one.id for one in replica.members() if one.id != replica.member_id and not one.is_witness}
-        if replica.leader_id:  # until then, the member list may be outdated
+        others = self._other_servers()
+        self._responded &= others
+        if self._replica.leader_id:  # until then, the member list may be outdated
             self._keys_by_member = {one: keys for one, keys in self._keys_by_member.items() if one in others}
         await asyncio.gather(*map(self._query, others))
         self._apply()
@@ -97,6 +118,7 @@ class ClusterRecipients:
             if not (isinstance(error, PeerFailed) and error.detail.startswith("unknown call ")):
                 return
             keys = []  # the member makes no backups, or runs a release before 0.4.0
+        self._responded.add(member_id)
         if keys:
             self._keys_by_member[member_id] = keys
             self._apply()  # without waiting for a member that is slow to respond
@@ -131,6 +153,10 @@ class ClusterRecipients:
             self._store_error = error.reason
         else:
             self._stored, self._store_error = keys_by_member, ""
+
+
+def _has_encrypted_files(location: str) -> bool:
+    return any(name.endswith(ENCRYPTED_SUFFIX) for name, _ in storage.list_files(location))
 
 
 def _read_inherited(path: str) -> dict[int, list[str]]:

@@ -248,6 +248,7 @@ class SnapshotScheduler:
 
     async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool) -> None:
         destination, began_s = self._destination, self._clock.now_s()
+        recipients = await destination.current_recipients()
         name = snapshot_names.SCHEDULED_PREFIX if trigger == SCHEDULE_TRIGGER else snapshot_names.BASE_PREFIX
         series, unix_s = (snapshot_names.member_file_name_prefix(name, destination.member_name), int(self._now_s()))
         files = [snapshot.file for snapshot in inventory.snapshots()]
@@ -255,9 +256,9 @@ class SnapshotScheduler:
         taken = {file.unix_s for file in files if file.series == series}
         while unix_s in taken:  # never replace a file, which may be of another timeline
             unix_s += 1
-        file_name = snapshot_names.format_file_name(series, unix_s, encrypted=bool(destination.recipients))
+        file_name = snapshot_names.format_file_name(series, unix_s, encrypted=bool(recipients))
         path = os.path.join(destination.location, file_name)
-        manifest = await self._saver.save(path, trigger, destination.recipients, stale=stale)
+        manifest = await self._saver.save(path, trigger, recipients, stale=stale)
         self._health.snapshot_duration_s = self._clock.now_s() - began_s
         fields = {"path": path, "revision": manifest.revision, "index": manifest.origin.index}
         log.info("stale snapshot saved" if stale else "snapshot saved", extra=fields)

@@ -43,12 +43,16 @@ class SimulatedMember:
         self.directory = directory / self.name
         self.directory.mkdir()
         self.destination: BackupDestination | None = None
+        self.stats = self
         self._cluster = cluster
         self._handler: Callable[[bytes], Awaitable[bytes]] | None = None
         self._task: asyncio.Future[None] | None = None
 
     def members(self) -> list[SimulatedMember]:
         return list(self._cluster.values())
+
+    def connected_peers(self) -> set[int]:
+        return {one.id for one in self.members() if one is not self and self.state == one.state == "running"}
 
     def register_call(self, _method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._handler = handler
@@ -76,7 +80,7 @@ class SimulatedMember:
         self.keys, self.state = keys, "running"
         if keys is not None:
             own, replica = AgeRecipients(keys), self
-            self.destination = BackupDestination("", self.name, own, DestinationHealth(""))
+            self.destination = BackupDestination(str(self.directory), self.name, own, DestinationHealth(""))
             recipients = ClusterRecipients(replica, own, str(self.directory), [self.destination], BackupHealth())  # type: ignore[arg-type]
             await recipients.start()
             self._task = asyncio.ensure_future(recipients.run())
@@ -158,6 +162,46 @@ def test_a_damaged_file_or_a_full_disk_does_not_end_encryption(
 
     run_virtual(run)
     assert [record.levelname for record in caplog.records].count("ERROR") == 2
+
+
+@pytest.mark.usefixtures("_inline_threads")
+def test_the_first_backup_after_a_member_connects_uses_its_recipients(tmp_path: Path) -> None:
+    async def run() -> None:
+        cluster, now_s = dict[int, SimulatedMember](), asyncio.get_running_loop().time
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2, 3)}
+        source, silent, heir = cluster.values()
+        silent.state = "isolated"
+        await heir.restart(())
+        await asyncio.sleep(2 * POLL_INTERVAL_S)  # the next poll now waits for the silent member
+        assert heir.destination is not None
+        began_s = now_s()
+        assert await heir.destination.current_recipients() == ()
+        await source.restart(("a",))
+        assert await heir.destination.current_recipients() == ("a",)
+        assert now_s() == began_s
+        await heir.stop()
+        await source.stop()
+
+    run_virtual(run)
+
+
+@pytest.mark.usefixtures("_inline_threads")
+def test_a_member_that_starts_alone_adds_no_plaintext_to_encrypted_backups(tmp_path: Path) -> None:
+    async def run() -> None:
+        cluster = dict[int, SimulatedMember]()
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2)}
+        other, member = cluster.values()
+        (member.directory / "base-n2-1.zip.age").touch()
+        await member.restart(())
+        assert member.destination is not None
+        with pytest.raises(storage.SnapshotRefused, match="--snapshot-recipients"):
+            await member.destination.current_recipients()
+        await other.restart(())  # encryption was turned off
+        assert await member.destination.current_recipients() == ()
+        await member.stop()
+        await other.stop()
+
+    run_virtual(run)
 
 
 def status(capsys: Capture, server: ServerProcess, *flags: str) -> tuple[int, str]:
