@@ -50,14 +50,15 @@ def may_create_cluster_alone(config: ServerConfig) -> bool:
 class FormerClusterFile:
     """The file that holds a ``FormerCluster``. All methods block.
 
-    It is beside the data directory. If the server may not write there, it is in the state directory
-    of its systemd service.
+    It is beside the data directory, or beside the symbolic link to it, which the operator may move
+    away instead. If the server may not write there, it is in the state directory of its systemd
+    service.
     """
 
     def __init__(self, config: ServerConfig, disk: Disk) -> None:
         self._config = config
         self._disk = disk
-        parent, name = os.path.split(config.member.data_dir)
+        parent, name = os.path.split(config.member.data_dir_link or config.member.data_dir)
         directories = (parent or ".", os.environ.get("STATE_DIRECTORY", "").partition(":")[0])
         self._paths = [os.path.join(each, f".{name}.cluster.json") for each in dict.fromkeys(directories) if each]
 

@@ -6,6 +6,7 @@ This module holds the defaults and checks that depend on several settings.
 from __future__ import annotations
 
 import codecs
+import os
 import re
 import socket
 from collections.abc import Mapping, Sequence
@@ -63,7 +64,8 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     listens = sources.find("listen-peer-urls") is not None
     values.update(_peer_urls_from_initial_cluster(values, listens=listens))
     values.update(_peer_urls_for_joining(values, listens=listens))
-    data_dir = data_directory.resolve_data_directory(values["data-dir"] or f"{values['name']}.dqlite")
+    given_dir = values["data-dir"] or f"{values['name']}.dqlite"
+    data_dir = data_directory.resolve_data_directory(given_dir)
     _require_backup_directories(values, data_dir)
     _refuse_ignored_recipients(sources, values)
     sources.notices += _idle_backup_settings(sources, values)
@@ -76,7 +78,8 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     config: ServerConfig = with_flag_values(ServerConfig(), values)
     _require_tls_for(config)
     must_listen = sources.find("listen-metrics-urls") is not None
-    member = replace(config.member, data_dir=data_dir, metrics_port_required=must_listen)
+    link = os.path.abspath(given_dir) if os.path.islink(given_dir.rstrip("/")) else ""
+    member = replace(config.member, data_dir=data_dir, data_dir_link=link, metrics_port_required=must_listen)
     raft = replace(config.raft, adapts_to_rtt=sources.find("election-timeout") is None)
     return replace(config, member=member, raft=raft, notices=tuple(sources.notices))
 

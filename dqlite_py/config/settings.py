@@ -87,6 +87,7 @@ class MemberConfig:
         placeholder="URLS",
         may_be_empty=True,
     )
+    data_dir_link: str = ""  # the path given as data-dir, if that is a symbolic link
     metrics_port_required: bool = True  # false for the default URL, whose port may be in use
 
     @property

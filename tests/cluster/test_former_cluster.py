@@ -26,6 +26,14 @@ def test_the_record_applies_only_to_the_same_directory_and_address(tmp_path: Pat
     assert file_of(tmp_path / "data", "http://127.0.0.1:22380").load() is None
 
 
+def test_the_record_applies_after_a_link_to_the_data_is_moved_away(tmp_path: Path) -> None:
+    (tmp_path / "disk" / "member").mkdir(parents=True)
+    (tmp_path / "data").symlink_to(tmp_path / "disk" / "member")
+    file_of(tmp_path / "data").store(FORMER)
+    (tmp_path / "data").rename(tmp_path / "data.old")
+    assert file_of(tmp_path / "data").load() == FORMER
+
+
 def test_a_service_that_cannot_write_beside_its_data_uses_its_state_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
