@@ -14,6 +14,7 @@ from dqlite_py.backup import s3
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
+from dqlite_py.config.declaration import ENV_PREFIX
 from dqlite_py.config.misspellings import refuse_misspelled_variables
 from dqlite_py.system.escaping import printable
 
@@ -88,7 +89,8 @@ def recovery_target_options(function: Callable[..., None]) -> Callable[..., None
 
 def _directory(directory: str) -> str:
     """Return the value of ``--dir``. Every command that reads backup settings from variables has it."""
-    refuse_misspelled_variables(os.environ)
+    # Only the server reads ETCD_*. Backup scripts have variables of their own, such as ETCD_SNAPSHOT.
+    refuse_misspelled_variables({name: os.environ[name] for name in os.environ if name.upper().startswith(ENV_PREFIX)})
     return directory
 
 

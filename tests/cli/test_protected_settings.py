@@ -132,7 +132,6 @@ def test_no_typo_in_a_backup_or_security_setting_is_ignored(seed: int) -> None:
         "DQLITE_PY_RECIPIENTS",
         "DQLITE_PY_snapshot_recipients",
         "dqlite_py_snapshot_recipients",
-        "ETCD_SNAPSHOT_RECIPIENT",
     ],
 )
 @pytest.mark.parametrize(
@@ -152,6 +151,16 @@ def test_commands_refuse_a_misspelled_variable(
     assert f" {variable}: " in message
     assert "_SNAPSHOT_RECIPIENTS?" in message
     assert list(Path().iterdir()) == []
+
+
+@pytest.mark.parametrize("variable", ["ETCD_SNAPSHOT_RECIPIENT", "ETCD_SNAPSHOT", "ETCD_CERTFILE"])
+def test_only_the_server_checks_the_variables_of_etcd(
+    variable: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setenv(variable, KEY)
+    assert main(["server", "--check-config"]) == 2
+    assert f" {variable}: " in capsys.readouterr().err
+    assert main(["snapshot", "list", "--dir=."]) == 0
 
 
 def test_variables_of_clients_and_other_programs_are_accepted() -> None:
