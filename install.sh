@@ -362,7 +362,8 @@ except InvalidSetting as error:
 for name, value in settings.items():
     if name != "token" and value not in (None, False, ""):
         text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-        print(f"--{name}={' '.join(text.splitlines())}")
+        separator = "," if name == "snapshot-recipients" else " "  # it takes one item per line too
+        print(f"--{name}={separator.join(text.splitlines())}")
 END
     ) || status=$?
     if [ "$status" = 1 ]; then exit 1; fi
@@ -852,7 +853,7 @@ input_files() {
         say "$config_file"
         configured '[a-z-]+-file'
         extension_files
-        configured snapshot-recipients | tr , '\n' | sed -E 's/^ +//; /^(age1|ssh-[a-z0-9]+ |$)/d'
+        configured snapshot-recipients | tr , '\n' | sed -E 's/^ +//; s/ +$//; /^(age1|ssh-[a-z0-9]+ |$)/d'
         configured auth-token | tr , '\n' | sed -n -E 's/^ *(pub|priv)-key=//p'
         if [ ! -e "$(data_directory)/identity.json" ]; then
             configured 'restore|restore-identity' | sed '\,://,d'

@@ -248,6 +248,25 @@ def test_the_sandbox_does_not_hide_an_sql_extension() -> None:
     assert "ProtectHome=read-only\n" in unit(*FIRST, f"--sql-extension=/opt/first.so,{HOME}/ann/vec0")
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [
+        f"snapshot-recipients: [{RECIPIENT}, /etc/keys.txt, {HOME}/ann/keys.txt]",
+        f"snapshot-recipients:\n- ssh-ed25519 AAAA ann@example.org\n- {HOME}/ann/keys.txt",
+        f"snapshot-recipients: |\n  {RECIPIENT}\n  {HOME}/ann/keys.txt",
+        f"auth-token: [jwt, priv-key={HOME}/ann/jwt.pem, sign-method=RS256]",
+        f"sql-extension: [/opt/first.so, {HOME}/ann/vec0]",
+    ],
+)
+def test_the_sandbox_does_not_hide_a_file_in_a_list_setting(setting: str, tmp_path: Path) -> None:
+    (tmp_path / "settings.yaml").write_text(f"snapshot-schedule: '@daily'\n{setting}\n")
+    python = tmp_path / "python"
+    python.write_text(WRAPPER.format(python=sys.executable))
+    python.chmod(0o755)
+    done = install(f"--config-file={tmp_path}/settings.yaml", INSTALL_DQLITE_PY_PYTHON=str(python))
+    assert "ProtectHome=read-only\n" in done.stdout, done
+
+
 @pytest.mark.parametrize(("name", "shown"), [("edge-1", "edge-1"), ('a"$b', "NAME")])
 def test_the_uninstaller_names_the_member_and_not_the_host(name: str, shown: str) -> None:
     assert f"'dqlite-py member remove {shown}'" in install(*FIRST, "--name", name).stdout
