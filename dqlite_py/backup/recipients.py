@@ -1,9 +1,9 @@
 """The public keys to which a member encrypts its backups: its own, or else the other members'.
 
 A member that has no ``--snapshot-recipients`` inherits those of the other members, so that one
-overlooked server does not expose the cluster's data. Members pass on only their own setting, never
-inherited keys. Encryption therefore begins when the first member has recipients, and ends when the
-last one has none.
+overlooked server does not expose the cluster's data. Inherited keys are passed on under the id of
+the member that has the setting, and count only until that member responds itself. Encryption
+therefore begins when the first member has recipients, and ends when the last one has none.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ClusterRecipients:
             await self._refresh()
 
     async def _serve(self, _payload: bytes) -> bytes:
-        return json.dumps(self._own).encode()
+        return _encode({self._replica.member_id: list(self._own)} if self._own else self._keys_by_member)
 
     def _other_servers(self) -> set[int]:
         return {one.id for one in self._replica.members() if one.id != self._replica.member_id and not one.is_witness}
@@ -113,17 +113,20 @@ class ClusterRecipients:
     async def _query(self, member_id: int) -> None:
         """Record a member's recipients. Those of a member that does not respond stay in use."""
         try:
-            keys = json.loads(await self._replica.call_member(member_id, RECIPIENTS_PEER_CALL, b"", CALL_TIMEOUT_S))
+            reported = _decode(await self._replica.call_member(member_id, RECIPIENTS_PEER_CALL, b"", CALL_TIMEOUT_S))
         except (OutcomeUnknown, RequestRefused) as error:
             if not (isinstance(error, PeerFailed) and error.detail.startswith("unknown call ")):
                 return
-            keys = []  # the member makes no backups, or runs a release before 0.4.0
+            reported = {}  # the member makes no backups, or runs a release before 0.4.0
         self._responded.add(member_id)
-        if keys:
-            self._keys_by_member[member_id] = keys
-            self._apply()  # without waiting for a member that is slow to respond
+        for silent in reported.keys() & (self._other_servers() - self._responded):
+            self._keys_by_member.setdefault(silent, reported[silent])
+        if member_id in reported:
+            self._keys_by_member[member_id] = reported[member_id]
         else:
             self._keys_by_member.pop(member_id, None)
+        if self._keys_by_member:
+            self._apply()  # without waiting for a member that is slow to respond
 
     def _apply(self) -> None:
         recipients = AgeRecipients(sorted({key for keys in self._keys_by_member.values() for key in keys}))
@@ -142,7 +145,7 @@ class ClusterRecipients:
 
     async def _store(self, keys_by_member: dict[int, list[str]]) -> None:
         """Write the inherited recipients to the data directory. The next refresh retries a failure."""
-        content = json.dumps({f"{one:x}": keys for one, keys in keys_by_member.items()}).encode()
+        content = _encode(keys_by_member)
         try:
             await run_in_backup_thread(
                 lambda _: storage.store_bytes(self._path, [content]) if keys_by_member else storage.unlink(self._path)
@@ -155,6 +158,14 @@ class ClusterRecipients:
             self._stored, self._store_error = keys_by_member, ""
 
 
+def _encode(keys_by_member: dict[int, list[str]]) -> bytes:
+    return json.dumps({f"{one:x}": keys for one, keys in keys_by_member.items()}).encode()
+
+
+def _decode(content: bytes) -> dict[int, list[str]]:
+    return {int(one, 16): list(keys) for one, keys in json.loads(content).items()}
+
+
 def _has_encrypted_files(location: str) -> bool:
     return any(name.endswith(ENCRYPTED_SUFFIX) for name, _ in storage.list_files(location))
 
@@ -162,7 +173,7 @@ def _has_encrypted_files(location: str) -> bool:
 def _read_inherited(path: str) -> dict[int, list[str]]:
     """Return the recipients that an earlier process inherited, by member id."""
     try:
-        return {int(one, 16): list(keys) for one, keys in json.loads(storage.read_bytes(path)).items()}
+        return _decode(storage.read_bytes(path))
     except FileMissing:
         return {}
     except (SnapshotRefused, ValueError, TypeError, AttributeError) as error:

@@ -44,6 +44,7 @@ class SimulatedMember:
         self.directory.mkdir()
         self.destination: BackupDestination | None = None
         self.stats = self
+        self.has_reached: set[int] = set()  # for the model: the members that it has reached since its start
         self._cluster = cluster
         self._handler: Callable[[bytes], Awaitable[bytes]] | None = None
         self._task: asyncio.Future[None] | None = None
@@ -77,7 +78,7 @@ class SimulatedMember:
 
     async def restart(self, keys: tuple[str, ...] | None) -> None:
         await self.stop()
-        self.keys, self.state = keys, "running"
+        self.keys, self.state, self.has_reached = keys, "running", set()
         if keys is not None:
             own, replica = AgeRecipients(keys), self
             self.destination = BackupDestination(str(self.directory), self.name, own, DestinationHealth(""))
@@ -122,6 +123,10 @@ def test_members_use_the_last_known_recipients_of_the_others(seed: int, tmp_path
                 for other in cluster.values():
                     if other is not member and member.state == other.state == "running":
                         learned[other.id] = other.keys or ()
+                        member.has_reached.add(other.id)
+                        passed_on = known.get(other.id, {}) if other.keys == () else {}
+                        for silent in passed_on.keys() & (cluster.keys() - member.has_reached - {member.id}):
+                            learned[silent] = learned.get(silent) or passed_on[silent]
                 known[member.id] = {} if member.keys else learned
                 inherited = set(itertools.chain(*known[member.id].values()))
                 assert member.destination is not None
@@ -200,6 +205,27 @@ def test_a_member_that_starts_alone_adds_no_plaintext_to_encrypted_backups(tmp_p
         assert await member.destination.current_recipients() == ()
         await member.stop()
         await other.stop()
+
+    run_virtual(run)
+
+
+@pytest.mark.usefixtures("_inline_threads")
+def test_a_member_inherits_the_recipients_of_one_that_is_down_from_a_third(tmp_path: Path) -> None:
+    async def run() -> None:
+        cluster = dict[int, SimulatedMember]()
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2, 3)}
+        source, heir, newcomer = cluster.values()
+        await source.restart(("a",))
+        await heir.restart(())
+        await source.stop()
+        await newcomer.restart(())
+        assert newcomer.destination is not None
+        assert await newcomer.destination.current_recipients() == ("a",)
+        await source.restart(())
+        await asyncio.sleep(3 * POLL_INTERVAL_S)
+        assert await newcomer.destination.current_recipients() == ()
+        for member in cluster.values():
+            await member.stop()
 
     run_virtual(run)
 
