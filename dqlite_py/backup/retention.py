@@ -169,8 +169,9 @@ def prune_destination(
     for timeline in inventory.timelines.values():
         if inventory.is_forked(timeline.cluster_id) or timeline.out_of_order_snapshot():
             warn(
-                f"timeline {timeline.cluster_id:x} is not pruned, because the times of its backups "
-                "contradict their order. Remove unwanted snapshots with `dqlite-py snapshot delete`."
+                f"timeline {timeline.cluster_id:x} is not pruned, because its backups contradict each other, as "
+                "after a wrong clock or a replaced data directory. Remove unwanted snapshots with "
+                "`dqlite-py snapshot delete`."
             )
             continue
         to_delete: list[ListedSnapshot] = []

@@ -73,8 +73,8 @@ def describe_restore(restored: ExternalAccess, replaced: ExternalAccess | None) 
         )
     if revived := _only_in(restored.bearer_tokens, replaced.bearer_tokens):
         yield (
-            f"These bearer tokens were revoked after the backup, and are valid again: {_tokens(revived)}. "
-            "Revoke them again with `dqlite-py bearer-token revoke ID`."
+            f"These bearer tokens had been revoked or dropped since the backup, and are valid again: "
+            f"{_tokens(revived)}. Revoke the unwanted ones with `dqlite-py bearer-token revoke ID`."
         )
     if lost := _only_in(replaced.bearer_tokens, restored.bearer_tokens):
         yield f"These bearer tokens are not in the backup, so they no longer work: {_tokens(lost)}."

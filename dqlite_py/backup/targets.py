@@ -321,5 +321,5 @@ def _why_uncovered(reader: TimelineReader, unix_s: float) -> str:
             "since; otherwise retry after the next upload"
         )
     if to_ms(unix_s) > lifetime.until_ms:
-        return "the archive ends earlier; if the cluster is running, retry after its next upload"
+        return "the archive ends earlier; if `dqlite-py status` reports no problem, retry after the next upload"
     return "no changes were archived then, or their commit times are unknown"

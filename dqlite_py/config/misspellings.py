@@ -67,6 +67,7 @@ def resembles_protected_setting(name: str) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
     return (
         nearest(name, _ALL_NAMES) in PROTECTED_SETTINGS
+        or nearest(f"snapshot-{name}", BACKUP_SETTINGS, 1.0) is not None  # such as a bare schedule
         or any(word in _SHORT_WORDS or nearest(word, _LONG_WORDS, MIN_WORD_SIMILARITY) for word in words)
         or any(word in normalize_name(name) for word in _LONG_WORDS)
     )

@@ -81,7 +81,7 @@ def _encryption(servers: Sequence[_Server]) -> Iterator[Finding]:
         sources = sorted({printable(name) for server in heirs for name in server.settings.recipients_inherited_from})
         yield Finding(
             f"--snapshot-recipients is not set on {_join(server.name for server in heirs)}, so backups are "
-            f"encrypted there only while {_join(sources)} provides the keys",
+            f"encrypted there only while it is set on {_join(sources)}",
             f"{RECIPIENTS_REMEDY}. To turn encryption off, remove the setting from all servers",
         )
     if values := _differences(configured, lambda settings: f"keys {'+'.join(settings.recipient_digests)}"):

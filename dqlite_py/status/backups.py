@@ -12,7 +12,7 @@ from dqlite_py.status.formatting import format_duration
 from dqlite_py.status.problem import Finding, Severity
 from dqlite_py.system.escaping import printable
 
-ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"
+ACCESS_REMEDY: Final = "if the error names no remedy, check that the destination is reachable, writable and not full"
 STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
 DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
 SPACE_REMEDY: Final = "give the backups a larger or separate disk, or keep fewer of them (--snapshot-retention)"

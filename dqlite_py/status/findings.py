@@ -401,7 +401,12 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     lost = [one for one in now.reports if not one.status.leader and not one.is_leader]
     voters = [one for one in now.members if not one.isLearner]
     unreachable = [one for one in voters if now.why_unreachable(one)]
-    if lost and not known:
+    if lost and not known and all(one.status.isLearner for one in lost) and not unreachable:
+        # A learner's view says nothing about the voters, which this command has not asked.
+        problem = f"{_joined(_label(now, one) for one in lost)} cannot reach a leader"
+        remedy = "run `dqlite-py status --cluster` to see whether the cluster has one"
+        yield Finding(problem, remedy, Severity.OUTAGE, is_transient=True)
+    elif lost and not known:
         reason, remedy = _explain_no_leader(now, voters, now_s)
         yield Finding(f"no leader, so writes are unavailable{reason}", remedy, Severity.OUTAGE, is_transient=True)
     elif lost:

@@ -71,6 +71,7 @@ def test_a_key_that_resembles_a_backup_or_security_setting_is_refused(key: str, 
     [
         (f"snapshot:\n  recipients: {KEY}\n", "snapshot.recipients"),
         (f"etcd:\n  options:\n    snapshot-recipients: {KEY}\n", "etcd.options.snapshot-recipients"),
+        *((f"{key}: x\n", key) for key in ("schedule", "retention", "mirror", "max_age")),
         ("backup:\n  every: 1h\n", "backup"),
         (f"socket-options:\n  snapshot-recipients: {KEY}\n", "snapshot-recipients"),
         ("client-transport-security:\n  crl-file: a.pem\n", "crl-file"),

@@ -113,3 +113,14 @@ def test_the_last_log_index_is_shown_on_a_narrow_terminal_without_a_leader(
     assert "last index" in table
     assert "4711" in table
     assert [row["last_log_index"] for row in json.loads(capsys.readouterr().out)] == [4711, None]
+
+
+def test_a_learner_that_is_cut_off_does_not_report_that_the_cluster_has_no_leader() -> None:
+    members = fake_reports.members(["n1", "n2", "n3", "n4"])
+    members[3].isLearner = True
+    report = server_report(4, members, set(), leader=0)
+    report.status.isLearner = True
+    text = advice([report], {})
+    assert "n4" in text.splitlines()[0]
+    assert "status --cluster" in text
+    assert "writes are unavailable" not in text
