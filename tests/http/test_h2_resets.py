@@ -131,6 +131,20 @@ def test_cancelled_requests_throttle_the_peer_but_never_disconnect_it(without_re
     talk.assert_alive()
 
 
+def test_cancelling_a_burst_whose_requests_wait_for_the_connections_window_never_disconnects() -> None:
+    """etcd's Go client sends the headers of all calls at once, and their data as the window allows."""
+    talk = H2Harness()
+    talk.send(requests(ids(1)) + h2.data(1, bytes(16_000)))
+    talk.now_s += 0.1
+    talk.send(requests(ids(MANY, 3)))
+    talk.now_s += 0.5
+    talk.send(resets(ids(MANY, 3)))
+    talk.assert_alive()
+    talk.now_s += 10.0
+    later = ids(COUNT, 2 * MANY + 3)
+    talk.assert_connection_error(requests(later) + resets(later), code=h2.ENHANCE_YOUR_CALM)
+
+
 def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:
     talk = H2Harness()
     talk.send(rapid(LIMITS.reset_rate.burst // 2))

@@ -365,6 +365,7 @@ class H2Connection:
             self._empty_frames.charge(self.last_received_s)
             return
         stream.received_bytes += len(data)
+        self._resets.last_data_s = self.last_received_s
         if stream.head.content_length is not None:
             stream.check_content_length(ended=ended)
         stream.remote_ended = ended

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import FrameRateLimiter, H2Limits
 
@@ -16,11 +18,22 @@ class ResetPolicy:
     | has a request, which is cancelled | Above ``cancel_rate`` the peer is throttled, but stays connected. |
     | never had a request, or is invalid | Above ``reset_rate`` the peer is throttled, and then disconnected. |
 
+    A stream counts as having a request if the connection was carrying other requests' data when it
+    was open, because its own data may have waited for the connection's window.
+
     Every other stream earns a token for the last row, so only a peer that sends little else is
     disconnected.
     """
 
-    __slots__ = ("_cancels", "_free_age_s", "_opened_at_last_waste", "_repeats", "_reset_count", "_wasted")
+    __slots__ = (
+        "_cancels",
+        "_free_age_s",
+        "_opened_at_last_waste",
+        "_repeats",
+        "_reset_count",
+        "_wasted",
+        "last_data_s",
+    )
 
     def __init__(
         self, limits: H2Limits, repeats: FrameRateLimiter, depleted: set[FrameRateLimiter], now_s: float
@@ -32,6 +45,7 @@ class ResetPolicy:
         self._wasted = FrameRateLimiter(limits.reset_rate, "reset streams", depleted, now_s)
         self._reset_count = 0
         self._opened_at_last_waste = 0
+        self.last_data_s = -math.inf  # when request data last arrived on any stream; set by the connection
 
     def on_peer_reset(self, stream: H2Stream | None, opened_streams: int, now_s: float) -> None:
         """Charge an RST_STREAM frame; ``stream`` is None if it has ended. May raise H2ConnectionError."""
@@ -43,7 +57,7 @@ class ResetPolicy:
             return
         if stream.timeout_s is not None and stream.timeout_s <= self._free_age_s:
             return
-        if stream.received_bytes or stream.remote_ended:
+        if stream.remote_ended or self.last_data_s > stream.started_s - self._free_age_s:
             self._cancels.charge_without_disconnecting(now_s)
         else:
             self.on_wasted_stream(opened_streams, now_s)
