@@ -6,6 +6,7 @@ The client is the h2 library, which enforces flow control independently of the s
 from __future__ import annotations
 
 import asyncio
+import gzip
 import random
 from collections import deque
 from typing import Any
@@ -27,7 +28,7 @@ BUDGET_BYTES = 4_000_000
 LARGE_BYTES = 300_000
 LIMITS = GrpcLimits(max_message_bytes=LARGE_BYTES, max_incomplete_request_bytes=BUDGET_BYTES)
 H2_LIMITS = H2Limits(stream_window_bytes=65_535, connection_window_bytes=200_000)
-KINDS = ("unary", "bidi", "json", "json without length")
+KINDS = ("unary", "bidi", "gzip", "gzip of random data", "json", "json without length")
 
 
 class Application:
@@ -87,6 +88,11 @@ class Client:
         if kind.startswith("json"):
             fields = [(":method", "POST"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
             fields += [("content-length", str(size_bytes))] if kind == "json" else []
+        elif kind.startswith("gzip"):
+            fields = raw_h2.request_fields(b"/t.T/unary", (b"grpc-encoding", b"gzip"))
+            noise = random.Random(0).randbytes(size_bytes // 2 if "random" in kind else 0)
+            packed = gzip.compress(noise.ljust(size_bytes, b"\0"), 1)
+            body = b"\1" + raw_h2.u32(len(packed)) + packed
         else:
             fields, body = raw_h2.request_fields(f"/t.T/{kind}".encode()), raw_h2.message(body)
         self.h2.send_headers(stream_id, fields)

@@ -15,13 +15,14 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from dqlite_py.http.admission import Ticket
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.messages import (
     MESSAGE_PREFIX,
     ChunkedMessage,
+    CompressedMessage,
     LazilyEncodedMessage,
     MessageAssembler,
     frame_message,
@@ -197,6 +198,8 @@ class GrpcCall(ABC):
         "ended",
     )
 
+    _DEFER_DECOMPRESSION_ABOVE_BYTES: ClassVar[int | None] = None
+
     def __init__(self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> None:
         stream.handler = self
         self._host = host
@@ -264,18 +267,21 @@ class GrpcCall(ABC):
         """
         assembler = self._assembler
         if assembler is None:
-            max_bytes = self._service.limits.max_message_bytes
-            assembler = self._assembler = MessageAssembler(max_bytes, gzip=self._head.gzip)
+            max_bytes, defer_bytes = self._service.limits.max_message_bytes, self._DEFER_DECOMPRESSION_ABOVE_BYTES
+            assembler = MessageAssembler(max_bytes, gzip=self._head.gzip, defer_above_bytes=defer_bytes)
+            self._assembler = assembler
         try:
             messages = assembler.feed(data)
         except GrpcError as rpc_error:
             self.fail(rpc_error)
             return None
         self._withheld_window_bytes += len(data)
-        if messages and self._ticket is not None:
+        return messages
+
+    def _release_ticket(self) -> None:
+        if self._ticket is not None:
             self._ticket.release()
             self._ticket = None
-        return messages
 
     def _open_window(self) -> None:
         """Let the client send more. The rest of a large message must wait for admission."""
@@ -284,7 +290,11 @@ class GrpcCall(ABC):
         if message_bytes <= SMALL_WINDOW_BYTES:
             self._extend_window(0)
         elif self._ticket is None:
-            self._ticket = self._service.budget.request_admission(self._host.client, message_bytes, self._on_admitted)
+            # The decompressed size is known only at the end of a message.
+            self._request_admission(self._service.limits.max_message_bytes if self._head.gzip else message_bytes)
+
+    def _request_admission(self, size_bytes: int) -> None:
+        self._ticket = self._service.budget.request_admission(self._host.client, size_bytes, self._on_admitted)
 
     def _on_admitted(self) -> None:
         assert self._assembler is not None
@@ -503,8 +513,7 @@ class GrpcCall(ABC):
         self.ended = True
         if self._deadline is not None:
             self._deadline.cancel()
-        if self._ticket is not None:
-            self._ticket.release()
+        self._release_ticket()
         service = self._service
         if self._budgeted_bytes:
             service.budget.reserve(-self._budgeted_bytes, self)
@@ -543,7 +552,10 @@ class RejectedCall(GrpcCall):
 class SingleRequestCall(GrpcCall):
     """A call with exactly one request message. Its handler starts when the request is complete."""
 
-    __slots__ = ()
+    __slots__ = ("_admitted",)
+
+    _DEFER_DECOMPRESSION_ABOVE_BYTES = SMALL_WINDOW_BYTES
+    _admitted: asyncio.Event  # exists only while a complete, compressed request waits
 
     def on_body(self, data: bytes, *, ended: bool) -> None:
         """Buffer the request, and start the handler when the client ends its side of the stream."""
@@ -570,10 +582,45 @@ class SingleRequestCall(GrpcCall):
                 self._open_window()
         elif self._request is None or self._partial_bytes:
             self.fail(MISSING_REQUEST_ERROR)
+        elif type(self._request) is not CompressedMessage:
+            self._release_ticket()
+            self._hand_over(self._request)
         else:
-            message, self._request = self._request, None
-            self._reserve_budget(0)  # running requests have other limits
-            self._begin(message)
+            self._queue_compressed(self._request)
+
+    def _queue_compressed(self, request: CompressedMessage) -> None:
+        """Let a complete request wait for the memory that it needs when it is decompressed."""
+        self._admitted = asyncio.Event()
+        if self._reserve_budget(len(request)):
+            if self._ticket is None:
+                self._request_admission(request.stated_bytes)
+            self._work = self._host.owner.create_task(self._decompress_when_admitted(request))
+
+    def _on_admitted(self) -> None:
+        super()._on_admitted()
+        if self._stream.remote_ended:
+            self._admitted.set()
+
+    async def _decompress_when_admitted(self, request: CompressedMessage) -> None:
+        assert self._assembler is not None
+        try:
+            if self._ticket is not None and not self._ticket.is_admitted:
+                await self._admitted.wait()
+            if not self.ended:
+                self._work = None
+                self._hand_over(self._assembler.decompress(request))
+                await asyncio.sleep(0)  # the handler must first count the request, if it has to wait
+                self._release_ticket()
+        except asyncio.CancelledError:
+            self.on_server_stopped()
+            raise
+        except GrpcError as rpc_error:
+            self.fail(rpc_error)
+
+    def _hand_over(self, message: bytes) -> None:
+        self._request = None
+        self._reserve_budget(0)  # running requests have other limits
+        self._begin(message)
 
     @abstractmethod
     def _begin(self, message: bytes) -> None:
@@ -690,6 +737,8 @@ class BidiCall(GrpcCall):
         messages = self._assemble_messages(data)
         if messages is None:
             return
+        if messages:
+            self._release_ticket()
         self._queue += messages
         self._queued_bytes += sum(map(len, messages)) + MESSAGE_OVERHEAD_BYTES * len(messages)
         if not self._reserve_budget(self._queued_bytes):

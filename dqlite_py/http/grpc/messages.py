@@ -36,17 +36,32 @@ class LazilyEncodedMessage(NamedTuple):
     parts: AsyncGenerator[ChunkedMessage, None]
 
 
+class CompressedMessage(bytes):
+    """A received message that is still in the gzip format."""
+
+    __slots__ = ()
+
+    @property
+    def stated_bytes(self) -> int:
+        """The decompressed size according to the gzip trailer (RFC 1952). Decompression fails if it is wrong."""
+        return int.from_bytes(self[-4:], "little")
+
+
 class MessageAssembler:
     """Splits a gRPC body into messages, buffering at most one incomplete message.
 
     Raises GrpcError for a message larger than ``max_bytes`` as soon as its prefix arrives, and for
     a compressed message in a call that declared no compression.
+
+    A message that decompresses to more than ``defer_above_bytes`` is returned as a
+    ``CompressedMessage``, which the caller passes to ``decompress`` when it has the memory.
     """
 
-    __slots__ = ("_buffer", "_gzip", "_max_bytes", "_needed_bytes")
+    __slots__ = ("_buffer", "_defer_above_bytes", "_gzip", "_max_bytes", "_needed_bytes")
 
-    def __init__(self, max_bytes: int, *, gzip: bool) -> None:
+    def __init__(self, max_bytes: int, *, gzip: bool, defer_above_bytes: int | None = None) -> None:
         self._max_bytes = max_bytes
+        self._defer_above_bytes = max_bytes if defer_above_bytes is None else defer_above_bytes
         self._gzip = gzip
         self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
         self._needed_bytes = MESSAGE_PREFIX.size  # buffer size at which parsing can continue
@@ -80,7 +95,7 @@ class MessageAssembler:
                 self._needed_bytes = end - start
                 break
             message = data[start + MESSAGE_PREFIX.size : end]
-            messages.append(self._decompress(message) if compressed else message)
+            messages.append(self._decompress_or_defer(CompressedMessage(message)) if compressed else message)
             start = end
         if start < size:
             self._buffer += data[start:]
@@ -96,7 +111,12 @@ class MessageAssembler:
                 Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {self._max_bytes})"
             )
 
-    def _decompress(self, data: bytes) -> bytes:
+    def _decompress_or_defer(self, message: CompressedMessage) -> bytes:
+        is_deferred = self._defer_above_bytes < message.stated_bytes <= self._max_bytes
+        return message if is_deferred else self.decompress(message)
+
+    def decompress(self, data: CompressedMessage) -> bytes:
+        """Return the content of a compressed message; raise GrpcError if it is invalid or too large."""
         inflater = zlib.decompressobj(GZIP_WINDOW_BITS)
         try:
             message = inflater.decompress(data, self._max_bytes + 1)
