@@ -479,10 +479,8 @@ class LeaseService:
         without_keys = rpc_pb2.LeaseTimeToLiveRequest(ID=request.ID)
         reply = await self._call_leader(_TIME_TO_LIVE_CALL, without_keys.SerializeToString())
         response = rpc_pb2.LeaseTimeToLiveResponse.FromString(reply)
-        if request.keys and (response.TTL, response.grantedTTL) != (
-            -1,
-            0,
-        ):  # they may be too many for a message between members
+        is_unknown = (response.TTL, response.grantedTTL) == (-1, 0)
+        if request.keys and not is_unknown:  # they may be too many for a message between members
             await self._replica.read_barrier()
             response.keys.extend(await self._attached_keys(request.ID))
         await self._tables.authorize_key_read(response.keys, caller)
