@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import aclosing
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, TypeVar
 
@@ -22,7 +24,7 @@ from dqlite_py.auth.service import GATEWAY_METADATA_KEY
 from dqlite_py.errors import MalformedJson
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.grpc import timeout
-from dqlite_py.http.grpc.messages import ChunkedMessage
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE, BodyReadError, BodyTooLarge, WebRequest, WebResponse
 from dqlite_py.loop.executor import BoundedExecutor
@@ -199,7 +201,7 @@ class JsonGateway:
             self._authenticator.check_gateway_origin(request, only_reads=method in READ_ONLY_METHODS)
             call = _call_from_headers(request)
             if route.kind is MethodKind.BIDI:
-                await self._call_bidi(route, call, request, responder)
+                await self._call_bidi(route, replace(call, accepts_lazy_message=True), request, responder)
             else:
                 await self._call_single_request(route, call, request, responder)
         except GrpcError as refused:
@@ -370,6 +372,7 @@ class _GatewayResponder:
         self._response = response
         self._offloader = offloader
         self._has_started = False
+        self._is_mid_line = False
 
     async def send_unary(self, route: Route, message: Any) -> None:
         """Send the response of a unary call."""
@@ -384,9 +387,27 @@ class _GatewayResponder:
         async def send_line(message: Any) -> None:
             for item in as_message_list(message):
                 sent[route.path] += 1
-                await self._line(f'{{"result":{await self._json(route, item)}}}\n')
+                if type(item) is LazilyEncodedMessage:
+                    await self._send_events_in_parts(route, item)
+                else:
+                    await self._write(f'{{"result":{await self._json(route, item)}}}\n')
 
         return send_line
+
+    async def _send_events_in_parts(self, route: Route, message: LazilyEncodedMessage) -> None:
+        """Send a large WatchResponse as one line, converting each part when the client can take it.
+
+        The first part holds the fields before ``events``, and the others hold only events.
+        """
+        async with aclosing(message.parts) as parts:
+            head = await self._json(route, b"".join(await anext(parts)))
+            await self._write(f'{{"result":{head.removesuffix("}")},"events":[')
+            separator = ""
+            async for part in parts:
+                events = await self._json(route, b"".join(part))
+                await self._write(separator + events.removeprefix('{"events":[').removesuffix("]}"))
+                separator = ","
+        await self._write("]}}\n")
 
     async def start_stream(self) -> None:
         """Send the headers of a stream, unless they have been sent."""
@@ -405,7 +426,7 @@ class _GatewayResponder:
             "code": int(code),  # the field's name since etcd 3.6
         }
         if self._has_started:
-            await self._line(_compact_json({"error": line}) + "\n")
+            await self._write("\n" * self._is_mid_line + _compact_json({"error": line}) + "\n")
             return
         self._has_started = True
         error = line if self.is_streaming else text
@@ -420,8 +441,9 @@ class _GatewayResponder:
         size_bytes = len(message) if type(message) is bytes else message.ByteSize()
         return await self._offloader.run(size_bytes, _to_json, route, message)
 
-    async def _line(self, text: str) -> None:
+    async def _write(self, text: str) -> None:
         await self.start_stream()
+        self._is_mid_line = not text.endswith("\n")
         await self._response.write(text.encode())
 
 

@@ -100,6 +100,7 @@ class LargeRevision:
             self.on_sent(events)
 
     async def _generate(self, read: _ReadChunks) -> AsyncGenerator[ChunkedMessage, None]:
+        """Yield the prefix, and then whole events. The JSON gateway relies on this division."""
         yield ChunkedMessage((self.prefix,))
         async with aclosing(read()) as chunks:
             async for chunk in chunks:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from dqlite_py.api.dispatch import CallInstrumentation
@@ -12,6 +12,7 @@ from dqlite_py.api.gateway import JsonGateway
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import Access, CallContext, SendResponse, make_route, routes_by_path
 from dqlite_py.errors import LeaseNotFound
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.api.disabled_auth import DisabledAuth
@@ -30,6 +31,7 @@ class FakeGateway:
         self.failures: list[tuple[str, str]] = []
         self.error: Exception | None = None
         self.blocked_handlers = 0
+        self.large_response: list[rpc.WatchResponse] = []  # the parts that follow a watch's creation
         routes = [
             make_route("/etcdserverpb.KV/Range", self.range, Access.SERVICE_AUTHORIZES),
             make_route("/etcdserverpb.Lease/LeaseKeepAlive", self.keep_alive, Access.PUBLIC),
@@ -78,12 +80,21 @@ class FakeGateway:
                 raise self.error or LeaseNotFound
             await send(rpc.LeaseKeepAliveResponse(ID=one.ID, TTL=10))
 
-    async def watch(self, message: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
+    async def watch(self, message: AsyncIterator[Any], send: SendResponse, call: CallContext) -> None:
         # Like the real handler, this sends bytes and outlives the request stream.
         async for one in message:
             response = rpc.WatchResponse(watch_id=one.create_request.watch_id, created=True)
             await send(response.SerializeToString())
+            if self.large_response:
+                assert call.accepts_lazy_message
+                size_bytes = sum(part.ByteSize() for part in self.large_response)
+                await send(LazilyEncodedMessage(size_bytes, self._large_response_parts()))
         await self.block_forever()
+
+    async def _large_response_parts(self) -> AsyncGenerator[ChunkedMessage, None]:
+        for part in self.large_response:
+            yield ChunkedMessage([part.SerializeToString()])
+            await asyncio.sleep(1.0)
 
     async def snapshot(self, _asked: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         parts = [rpc.SnapshotResponse(remaining_bytes=left, blob=b"x") for left in (2, 1, 0)]

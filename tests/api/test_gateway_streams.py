@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 
 import pytest
 
 from dqlite_py.api.error_codes import Code
+from dqlite_py.api.json_messages import to_json
 from dqlite_py.http.web import BodyReadError
+from dqlite_py.pb import rpc_pb2 as rpc
 from tests.api.fake_gateway import FakeGateway, run_with_gateway
 from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedResponse, chunks_of, request
@@ -64,6 +67,25 @@ def test_a_watch_outlives_its_requests_until_the_client_disconnects() -> None:
             task.cancel()
 
     assert run_with_gateway(scenario).finished_calls == [("Watch", Code.CANCELLED)]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_large_watch_response_is_sent_in_parts_that_form_one_line(is_interrupted: bool) -> None:
+    parts = [rpc.WatchResponse(header=rpc.ResponseHeader(revision=7), watch_id=3)]
+    parts += [rpc.WatchResponse(events=[{"type": "DELETE", "kv": {"key": key}}] * 2) for key in (b"a", b"b", b"c")]
+    whole = rpc.WatchResponse.FromString(b"".join(part.SerializeToString() for part in parts))
+
+    async def scenario(site: FakeGateway) -> None:
+        site.large_response = parts
+        response = await site.post("/v3/watch", b"{}", grpc_timeout="1500m" if is_interrupted else "10S")
+        _, line, error = response.body.decode().splitlines()
+        expected = f'{{"result":{to_json(whole)}}}'
+        assert expected.startswith(line)
+        assert line.count("DELETE") == (2 if is_interrupted else 6)
+        assert (line == expected) != is_interrupted
+        assert json.loads(error)["error"]["message"] == "context deadline exceeded"
+
+    run_with_gateway(scenario)
 
 
 def test_an_error_before_the_first_message_sets_the_http_status() -> None:
