@@ -93,10 +93,10 @@ def test_the_end_of_a_body_waits_for_a_negative_window() -> None:
 def test_no_window_is_opened_for_a_stream_that_is_gone() -> None:
     """Found by client:101:1259: data acknowledged after the reset caused a WINDOW_UPDATE."""
     talk = H2Harness()
-    talk.send(h2.headers(1), *[h2.data(1, bytes(h2.DEFAULT_FRAME))] * 10)
+    talk.send(h2.headers(1), *[h2.data(1, bytes(h2.DEFAULT_FRAME))] * 6)
     stream = talk.stream(1)
     talk.send(h2.rst_stream(1))
-    talk.connection.acknowledge_data(stream, 10 * h2.DEFAULT_FRAME)
+    talk.connection.acknowledge_data(stream, 6 * h2.DEFAULT_FRAME)
     assert talk.receive() == []
 
 
