@@ -275,21 +275,22 @@ def _own_clock() -> None:
 def _former_timeline() -> None:
     from dqlite_py.backup import rewind
     from dqlite_py.backup.inventory import BackupInventory, Timeline
+    from dqlite_py.backup.targets import RecoveryPoint
     from dqlite_py.backup.timeline_reader import TimelineReader
 
-    index_at_time = rewind.index_at_time
+    point_at_time = rewind.point_at_time
 
     def oldest(inventory: BackupInventory, _target: object) -> Timeline:
         return min(inventory.timelines.values(), key=Timeline.backup_time_span)
 
-    def index_or_end(reader: TimelineReader, *arguments: Any) -> int:
+    def point_or_end(reader: TimelineReader, *arguments: Any) -> RecoveryPoint:
         try:
-            return index_at_time(reader, *arguments)
+            return point_at_time(reader, *arguments)
         except rewind.SnapshotRefused:
-            return reader.timeline.last_index
+            return RecoveryPoint(reader.timeline.last_index)
 
     _patch(rewind, rewind.choose_timeline, oldest)
-    _patch(rewind, index_at_time, index_or_end)
+    _patch(rewind, point_at_time, point_or_end)
 
 
 SMALL_PARTS = "small-parts"
