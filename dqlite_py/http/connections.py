@@ -316,7 +316,8 @@ class ConnectionRegistry:
         Tenants (SQL clients) have smaller limits of their own.
         """
         self._set_unsent(connection, unsent_bytes)
-        self._pause_or_resume_streams(client, has_unsent=unsent_bytes > 0)
+        client.stalled_bytes = min(client.stalled_bytes, unsent_bytes)
+        self._pause_or_resume_streams(client, has_unsent=unsent_bytes > client.stalled_bytes)
         if self._is_unsent_limit_exceeded():
             self._abort_largest(self._unsent)
         elif client.tenant is not None and self._tenants_hold_too_much():

@@ -113,6 +113,7 @@ class H2Protocol(asyncio.Protocol):
         self._stalled_bytes = 0  # the size of the output buffer at that time
         self._closing_since_s: float | None = None
         self._has_queued_data = False  # response data waits for flow control
+        self._queued_bytes_at_last_check = 0
         self._pinged_s: float | None = None
         self._deferred_ping_timer: asyncio.TimerHandle | None = None
 
@@ -331,9 +332,7 @@ class H2Protocol(asyncio.Protocol):
         timeouts, connection, transport = self._config.timeouts, self.connection, self._transport
         if transport is None or (self._lingering is not None and not transport.is_closing()):
             return
-        if connection.has_small_windows and not (self.client.is_congested or connection.is_closed):
-            connection.set_small_windows(small=False)  # here, so that it happens at most once a second
-            self.schedule_flush()
+        self._ease_backpressure()
         since_s = connection.incomplete_since_s
         if transport.is_closing():
             self._check_close_timeout(transport, now_s)
@@ -353,6 +352,18 @@ class H2Protocol(asyncio.Protocol):
             self._pinged_s = now_s
             connection.send_ping(KEEPALIVE_PING)
             self.schedule_flush()
+
+    def _ease_backpressure(self) -> None:
+        """End measures that no longer help. This runs once a second, so that they cannot flap."""
+        client, connection, queued_bytes = self.client, self.connection, self._sender.queued_bytes
+        if connection.has_small_windows and not (client.is_congested or connection.is_closed):
+            connection.set_small_windows(small=False)
+            self.schedule_flush()
+        # Streams that the client reads must not wait for those that it does not read.
+        if client.streams_paused and queued_bytes >= self._queued_bytes_at_last_check:
+            client.stalled_bytes = queued_bytes
+            client.resume_streams()
+        self._queued_bytes_at_last_check = queued_bytes
 
     def _check_write_stall(self, transport: asyncio.Transport, since_s: float, now_s: float) -> None:
         unsent_bytes = transport.get_write_buffer_size()

@@ -35,6 +35,7 @@ class ClientState:
     ``reads_paused`` is set while the client has too many unsent responses. Its read requests then
     wait, because their responses would take more memory. ``streams_paused`` is the same for streams
     that read past events, and is set only when the server as a whole has too many unsent responses.
+    ``stalled_bytes`` of the client's responses are on streams that it does not read, and pause nothing.
 
     ``tenant`` names the SQL user or database if the connection carries SQL. Such a connection has a
     lower priority than others when the server is busy.
@@ -59,6 +60,7 @@ class ClientState:
         "is_congested",
         "on_tenant",
         "reads_paused",
+        "stalled_bytes",
         "streams_paused",
         "tenant",
     )
@@ -71,6 +73,7 @@ class ClientState:
         self.auth_check_client = PlaceholderClientForAuthReads()
         self._resume_callbacks: list[Callable[[], None]] = []
         self.streams_paused = False
+        self.stalled_bytes = 0
         self._stream_callbacks: dict[Callable[[], None], None] = {}
 
     def set_tenant(self, tenant: str) -> None:

@@ -205,6 +205,22 @@ def test_streams_are_paused_before_the_total_is_too_large_and_resume_when_it_fal
     asyncio.run(scene())
 
 
+def test_responses_that_a_client_never_reads_do_not_pause_its_other_streams_for_good() -> None:
+    async def scene() -> None:
+        site = Site(ConnectionLimits(max_unsent_bytes=1_000_000))
+        reader = site.connect()
+        request(reader, 300_000)
+        await settled()
+        assert reader.protocol.client.streams_paused
+        for _ in range(2):
+            reader.protocol.check_timeouts(asyncio.get_running_loop().time())
+        request(reader, 0)
+        await settled()
+        assert not reader.protocol.client.streams_paused
+
+    asyncio.run(scene())
+
+
 def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
     talk = H2Harness()
     talk.send(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))

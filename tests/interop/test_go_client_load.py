@@ -120,6 +120,7 @@ def run_on_new_cluster(load: Load, product: Product) -> dict[str, Any]:
         Load("renewals", 2000, seconds=20),
         Load("puts", 500, MB),
         Load("puts", 500, MB, clients=250),
+        Load("puts", 4000, 140_000, clients=400),
         Load("puts", 15_000, 30_000),
         Load("puts", 40_000, 100, clients=2),
         Load("watches", 10_000),

@@ -39,7 +39,7 @@ class H2Limits:
 
     max_concurrent_streams: int = 10_000
     stream_window_bytes: int = 128 * 1024  # a larger message gets its window when it is admitted
-    connection_window_bytes: int = 1024 * 1024
+    connection_window_bytes: int = 256 * 1024  # the most that can still arrive after the windows have shrunk
     max_header_list_bytes: int = 64 * 1024  # as defined by RFC 9113 section 6.5.2
     max_header_block_bytes: int = 64 * 1024  # compressed
     max_large_heads_bytes: int = 4 * 1024 * 1024  # total for the open requests
