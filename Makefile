@@ -96,12 +96,12 @@ LOWEST_TESTS ?= tests/api/test_json_messages.py tests/api/test_reflection.py \
 	tests/auth/test_jwt_tokens.py tests/auth/test_auth_changes.py \
 	tests/backup/test_snapshot_file.py tests/backup/test_restore.py tests/backup/test_schedule.py \
 	$(wildcard tests/backup/test_encrypt*.py) tests/backup/test_s3.py \
-	tests/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
-	tests/cli/test_config_file.py tests/cli/test_help.py tests/cli/test_manual.py tests/cli/test_shell.py \
+	tests/sql/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
+	tests/config/test_config_file.py tests/cli/test_help.py tests/cli/test_manual.py tests/cli/test_shell.py \
 	tests/client/test_sqlalchemy.py tests/cluster/test_cluster_certificates.py \
-	tests/django/test_transactions.py tests/integration/test_enrollment.py \
-	tests/http/test_h1_defence.py tests/integration/test_start_and_stop.py tests/metrics/test_metrics_text.py \
-	tests/rqlite/test_sql_over_http.py tests/sql/test_sql_service.py \
+	tests/django/test_transactions.py tests/cluster/test_enrollment.py \
+	tests/http/test_h1_defence.py tests/server/test_start_and_stop.py tests/metrics/test_metrics_text.py \
+	tests/api/sql_http/test_sql_over_http.py tests/sql/test_sql_service.py \
 	tests/system/test_tls_self_signed.py tests/transfer/test_kine_on_servers.py tests/vfs
 
 # The test tools are installed second, in the newest versions that need no upgrade of a dependency.

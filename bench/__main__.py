@@ -60,7 +60,7 @@ from bench.scenarios import (
     failover_times_s,
     measure_loads,
 )
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Dqlite, Product
+from harness.products import NEWER_ETCD, OLDER_ETCD, Dqlite, Product
 
 LOAD_GENERATORS = {"throughput": "rotating", "h2load": "h2load"}
 SCENARIOS = ("kubernetes", *LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")

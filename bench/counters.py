@@ -26,7 +26,7 @@ from typing import Any
 from bench.failures import CannotMeasure
 from bench.measure import TICKS_PER_S, cpu_s, rss_mb
 from bench.wire import WRITES
-from tests.kit.processes import Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess
 
 SECTOR_BYTES = 512
 SECTORS_WRITTEN_COLUMN = 9  # the seventh counter after major, minor and name

@@ -14,7 +14,7 @@ from contextlib import closing
 
 import dqlite_py
 from bench.measure import cpu_s
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
 
 DATABASE_COUNTS = (1, 2, 8)
 CLIENT_PROCESSES = 2  # client processes, so that the clients are not the bottleneck

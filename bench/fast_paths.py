@@ -26,8 +26,8 @@ from bench.fast_path_switch import Switch
 from bench.report import Result
 from bench.wire import KEY_COUNT, METHODS, VALUE_BYTES, header_block, rotating_key
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Address, Dqlite, Options
+from harness.processes import Cluster, ServerProcess
+from harness.products import Address, Dqlite, Options
 
 MIN_GAIN = 0.1
 METHOD_NOTE = (

@@ -28,10 +28,10 @@ from bench.measure import cpu_s
 from bench.products import build_etcd
 from bench.scenarios import FAILURES, leader_first
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import CHANNEL_OPTIONS, prefix_end
-from tests.kit.memory import peak_bytes, reset_peak
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, Etcd, Options
+from harness.etcd_client import CHANNEL_OPTIONS, prefix_end
+from harness.memory import peak_bytes, reset_peak
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Dqlite, Etcd, Options
 
 LogProgress = Callable[[str], None]
 Result = dict[str, Any]

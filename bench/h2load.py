@@ -21,7 +21,7 @@ from bench.failures import CannotMeasure
 from bench.load import summarize_latencies
 from bench.measure import spread_concurrency
 from bench.wire import METHODS, VALUE_BYTES, encode_request, with_grpc_prefix
-from tests.kit.processes import ServerProcess
+from harness.processes import ServerProcess
 
 ONE_KEY = b"bench/one-key"
 IN_MEMORY = Path("/dev/shm")  # h2load's logs must not count as bytes written to disk

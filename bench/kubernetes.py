@@ -18,8 +18,8 @@ from bench.kubernetes_history import History
 from bench.measure import cpu_s
 from bench.report import Result, format_cell, peer_among, ratio_to_peer
 from bench.scenarios import require_all_running
-from tests.kit.processes import Cluster
-from tests.kit.products import Product
+from harness.processes import Cluster
+from harness.products import Product
 
 WRITERS: Final = (1, 16, 64)
 WARM_UP_S: Final = 0.5

@@ -16,9 +16,9 @@ import grpc
 from bench.failures import CannotMeasure
 from bench.kubernetes_history import History, HistoryChecker
 from dqlite_py.cluster.certificates import write_certificates
-from tests.kit.processes import Cluster
-from tests.kit.products import OLDER_ETCD, Address, Etcd, Options, Product
-from tests.kit.toolchains import go_program
+from harness.processes import Cluster
+from harness.products import OLDER_ETCD, Address, Etcd, Options, Product
+from harness.toolchains import go_program
 
 SECRET: Final = "a-token-that-is-long-enough-to-protect-a-ca"
 CLIENTS: Final = 32

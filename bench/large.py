@@ -18,10 +18,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.memory import peak_bytes, reset_peak
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Options
+from harness.etcd_client import RpcFailed
+from harness.memory import peak_bytes, reset_peak
+from harness.processes import Cluster, ServerProcess
+from harness.products import Options
 
 PROGRAM: Final = str(Path(sys.executable).with_name("dqlite-py"))
 ROW_BYTES: Final = 1000

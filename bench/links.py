@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.failures import CannotMeasure
-from tests.kit.machines import Machine, Machines, why_namespaces_unavailable
-from tests.kit.slow_links import SlowLinks, why_no_slow_links
+from harness.machines import Machine, Machines, why_namespaces_unavailable
+from harness.slow_links import SlowLinks, why_no_slow_links
 
 LogProgress = Callable[[str], None]
 Result = dict[str, Any]

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.failures import CannotMeasure
-from tests.kit.processes import Cluster, ServerProcess, run
+from harness.processes import Cluster, ServerProcess, run
 
 GRACE_S = 30.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")

@@ -25,8 +25,8 @@ from bench.measure import TICKS_PER_S, cpu_s
 from bench.products import build_etcd
 from bench.report import format_cell, ratio_to_peer
 from bench.wire import METHODS, VALUE_BYTES, encode_request, with_grpc_prefix
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite, Etcd, Options
+from harness.processes import Cluster
+from harness.products import Dqlite, Etcd, Options
 
 LEVELS = {"local": "none", "linearizable": "linearizable"}
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.failures import CannotMeasure
-from tests.kit.processes import REPOSITORY
-from tests.kit.products import (
+from harness.processes import REPOSITORY
+from harness.products import (
     NEWER_ETCD,
     OLDER_ETCD,
     Address,
@@ -22,7 +22,7 @@ from tests.kit.products import (
     Product,
     etcd_binary,
 )
-from tests.kit.toolchains import NotBuilt
+from harness.toolchains import NotBuilt
 
 NAMES: Final = ("dqlite", "etcd", "etcd-newer")
 PRINT_VERSION_CODE: Final = "import platform; print(platform.python_version())"

@@ -21,7 +21,7 @@ from pathlib import Path
 from bench.failures import CannotMeasure
 from bench.load import summarize_latencies
 from bench.wire import VALUE_BYTES
-from tests.kit.ports import free_ports
+from harness.ports import free_ports
 
 READY_TIMEOUT_S = 20.0
 STARTING_LEADER = 0

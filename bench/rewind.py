@@ -28,10 +28,10 @@ from bench.report import Result
 from bench.transfers import PROGRAM, STDERR_TAIL_BYTES, STEP_TIMEOUT_S, wait_for_peak_mib
 from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.nodes.bucket import BUCKET, BucketServer, why_no_bucket
-from tests.kit.etcd_client import EtcdClient
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, ServerProcess
+from harness.bucket import BUCKET, BucketServer, why_no_bucket
+from harness.etcd_client import EtcdClient
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess
 
 MAX_MEMORY_MB: Final = 200
 PLAIN, ENCRYPTED = "plain", "encrypted"

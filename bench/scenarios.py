@@ -23,11 +23,11 @@ from bench.failures import CannotMeasure, Violation
 from bench.measure import GRACE_S, idle_cpu_percent, rss_mb, run_load
 from bench.wire import KEY_COUNT, VALUE_BYTES, WRITES, rotating_key
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.etcdctl import command
-from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, WaitTimeout, run
-from tests.kit.products import Product
-from tests.kit.toolchains import NotBuilt
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.etcdctl import command
+from harness.processes import REPOSITORY, Cluster, ServerProcess, WaitTimeout, run
+from harness.products import Product
+from harness.toolchains import NotBuilt
 
 Result = dict[str, Any]
 LogProgress = Callable[[str], None]

@@ -17,9 +17,9 @@ from bench.kubernetes_cluster import LoadGenerator, generator_program, load_gene
 from bench.measure import rss_mb
 from bench.report import PEERS, Result
 from bench.throttling import CFS_PERIOD_US, cpu_limit_launcher, slow_sync_launcher
-from jepsen.nodes.ledger import ResourceLedger
-from tests.kit.processes import Cluster, eventually
-from tests.kit.products import Dqlite, Product
+from harness.ledger import ResourceLedger
+from harness.processes import Cluster, eventually
+from harness.products import Dqlite, Product
 
 LEASE_TTLS_S: Final = (15, 15, 15, 5, 5, 5)  # each kube-apiserver has a lease of 15 s
 COMPACTION_WRITERS: Final = 16

@@ -42,8 +42,8 @@ from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.client.session import DriverSession
 from dqlite_py.client.settings import Settings
 from dqlite_py.http.h2 import frames
-from tests.kit.processes import Cluster, ServerProcess, addresses, eventually
-from tests.kit.products import TOKEN, Address, Dqlite, Options
+from harness.processes import Cluster, ServerProcess, addresses, eventually
+from harness.products import TOKEN, Address, Dqlite, Options
 
 Connect = Callable[..., Any]
 LogProgress = Callable[[str], None]

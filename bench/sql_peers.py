@@ -24,10 +24,10 @@ from bench.failures import CannotMeasure
 from bench.measure import cpu_s
 from bench.over_http import HttpSqlConnection
 from bench.report import format_cell, ratio_to_peer
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite, EarlierDqlite, Options, Product
-from tests.kit.toolchains import BUILD_TIMEOUT_S, NotBuilt, built
+from harness.ports import free_ports
+from harness.processes import Cluster
+from harness.products import Dqlite, EarlierDqlite, Options, Product
+from harness.toolchains import BUILD_TIMEOUT_S, NotBuilt, built
 
 GRACE_S: Final = 90.0
 WARM_UP_S: Final = 0.2

@@ -8,7 +8,7 @@ from typing import Final
 
 from bench.failures import CannotMeasure
 from bench.sql_peers import build_program
-from jepsen.nodes.ledger import ResourceLedger
+from harness.ledger import ResourceLedger
 from jepsen.noisy.memory import CGROUP_ROOT, OWN_CGROUPS
 
 # With the default of 100 ms, a server would run at full speed and then stall for 75 ms.

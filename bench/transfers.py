@@ -22,10 +22,10 @@ from typing import Any, Final
 from bench.report import Result
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.transfer.kine_sqlite import CREATE_TABLE_SQL, INDEXES
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.memory import peak_bytes, reset_peak
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Options
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.memory import peak_bytes, reset_peak
+from harness.processes import Cluster, ServerProcess
+from harness.products import Options
 
 PROGRAM: Final = str(Path(sys.executable).with_name("dqlite-py"))
 MAX_LATENCY_MS: Final = 100  # target for the latency of concurrent requests

@@ -10,14 +10,14 @@ from types import FrameType
 
 import click
 
+from harness.ledger import clean as clean_up
+from harness.released import NotInClone
 from jepsen.control_runs import results_table, run_control
 from jepsen.controls import CONTROLS
 from jepsen.matrix import PARALLEL, Matrix, all_valid, outcome_line, select_cells
 from jepsen.matrix import summary as table_of
 from jepsen.nemesis import all_nemeses
-from jepsen.nodes.ledger import clean as clean_up
 from jepsen.nodes.machine import missing_prerequisites
-from jepsen.nodes.released import NotInClone
 from jepsen.noisy import sandbox, suite
 from jepsen.noisy.phases import PHASES
 from jepsen.noisy.report import render

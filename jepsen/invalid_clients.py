@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import HistoryWriter
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.process import NodeProcess

@@ -19,6 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from harness.ledger import ResourceLedger
 from jepsen.availability import availability, operation_counts
 from jepsen.checkers.result import Result
 from jepsen.history import HistoryWriter, pair_events
@@ -29,7 +30,6 @@ from jepsen.nemesis.no_fault import NoFault
 from jepsen.net.network import Network, choose_network
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.node_setup import NO_BACKUPS, WRITES_LOST, NemesisNeeds, NodeSetup, why_cannot_run
 from jepsen.nodes.process import NotReady
 from jepsen.nodes.products import Product, Settings, find_product

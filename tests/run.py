@@ -22,10 +22,10 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-SOURCE_DIRECTORIES: Final = ("dqlite_py", "tests", "jepsen", "bench")
+SOURCE_DIRECTORIES: Final = ("dqlite_py", "tests", "jepsen", "bench", "harness")
 SERVER: Final = "dqlite_py/__main__.py"
-SERVER_LAUNCHER: Final = "tests/kit/products.py"
-SMOKE_TEST: Final = "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
+SERVER_LAUNCHER: Final = "harness/products.py"
+SMOKE_TEST: Final = "tests/server/test_start_and_stop.py"  # a smoke test, which always runs first
 # It saturates the CPUs and forbids elections and timeouts, so no other test may run beside it.
 EXCLUSIVE_TEST: Final = "tests/jepsen/test_harness_noisy.py"
 TOOL_DIRECTORIES: Final = ("jepsen", "bench")

@@ -15,7 +15,7 @@ DIRECT_SKIP = re.compile(r"pytest\.(skip|xfail)\b|mark\.skip|importorskip|SkipTe
 SAMPLE_TESTS = """
 import pytest
 from tests.kit.requirements import not_applicable, program, require_program
-from tests.kit.toolchains import NotBuilt
+from harness.toolchains import NotBuilt
 
 @pytest.fixture(scope="module")
 def tool():

@@ -8,10 +8,10 @@ SOURCES = {
     "dqlite_py/__main__.py": "from dqlite_py.server import start",
     "dqlite_py/kv/store.py": "",
     "dqlite_py/server.py": "import dqlite_py.kv.store",
-    "jepsen/client.py": "",
+    "harness/client.py": "",
     "tests/api/test_put.py": "from dqlite_py.kv import store",
     "tests/jepsen/test_client.py": "from jepsen import client",
-    "tests/kit/products.py": "",
+    "harness/products.py": "",
     "tests/kit/shop.py": "from dqlite_py.kv.store import Store",
     "tests/kv/test_shop.py": "from tests.kit.shop import Shop",
     "tests/server/test_start.py": "from tests.kit import products\nPAGE = 'flags.md'",
@@ -33,6 +33,6 @@ def test_the_nearest_tests_of_a_change_come_first() -> None:
 def test_a_tool_has_changed_if_anything_that_it_imports_has() -> None:
     before = tool_digests(SOURCES)
     assert tool_digests(SOURCES | {"dqlite_py/kv/store.py": "x = 1"}) == before
-    after = tool_digests(SOURCES | {"jepsen/client.py": "x = 1"})
+    after = tool_digests(SOURCES | {"harness/client.py": "x = 1"})
     assert after["jepsen"] != before["jepsen"]
     assert after["bench"] == before["bench"]

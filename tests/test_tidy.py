@@ -34,7 +34,7 @@ def sources(*folders: str) -> dict[str, str]:
 
 @cache
 def parsed() -> dict[str, ast.Module]:
-    everything = sources("dqlite_py", "tests", "bench", "proto", "jepsen")
+    everything = sources("dqlite_py", "tests", "bench", "proto", "jepsen", "harness")
     return {path: ast.parse(text) for path, text in everything.items()}
 
 
@@ -86,7 +86,7 @@ def test_nothing_is_left_for_later_and_every_task_has_an_owner() -> None:
 
 
 def test_no_path_of_the_developers_machine_is_written_down() -> None:
-    folders = ("dqlite_py", "tests", "bench", "proto", "docs", ".ci", "jepsen")
+    folders = ("dqlite_py", "tests", "bench", "proto", "docs", ".ci", "jepsen", "harness")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
     files += [path for path in ROOT.iterdir() if path.is_file()]
     found = []

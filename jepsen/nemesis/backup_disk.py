@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import RpcFailed
 from jepsen.checkers.rewind import FILLED
-from jepsen.client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.backups import COMMAND_TIMEOUT_S, DIRECTORY
 from jepsen.nodes.node_setup import NemesisNeeds, free_bytes

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import RpcFailed
 from jepsen.checkers.prefix import CUT
-from jepsen.client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.net.partitions import isolated
 from jepsen.nodes.cluster import STATUS_TIMEOUT_S

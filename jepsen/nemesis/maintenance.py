@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from harness import released
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes import released
 from jepsen.nodes.node_setup import NemesisNeeds
 from jepsen.nodes.process import NodeProcess
 

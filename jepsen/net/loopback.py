@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
-from jepsen.net.proxy import PeerProxy
+from harness.proxy import PeerProxy
 from jepsen.nodes.address import Address
 
 SLOW_DELAY_S = 0.15

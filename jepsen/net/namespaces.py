@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
+from harness.ledger import ResourceLedger
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import ResourceLedger
 
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 SLOW_RATE = "512kbit"

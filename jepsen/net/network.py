@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
+from harness.ledger import ResourceLedger
 from jepsen.net.loopback import LoopbackNetwork
 from jepsen.net.namespaces import NamespaceNetwork
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import ResourceLedger
 
 
 class Network(Protocol):

@@ -11,7 +11,7 @@ import struct
 import time
 from pathlib import Path
 
-from jepsen.nodes.preload import compile_library
+from harness.preload import compile_library
 
 SOURCE = Path(__file__).with_name("clock_shim.c")
 VERSION = struct.Struct("<Q")

@@ -10,9 +10,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import RpcFailed
+from harness.client import RpcFailed
+from harness.ledger import ResourceLedger
 from jepsen.net.network import Network
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import Product, Settings
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen.nodes.preload import compile_library
+from harness.preload import compile_library
 
 SOURCE = Path(__file__).with_name("shim.c")
 RECORD = struct.Struct("<IIQQQQ")

@@ -10,16 +10,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from jepsen.client import Login
-from jepsen.nodes import backups, released
+from harness import released
+from harness.client import Login
+from harness.ledger import ResourceLedger
+from harness.preload import NoCompiler, compile_library
+from jepsen.nodes import backups
 from jepsen.nodes.address import Address
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
 from jepsen.nodes.clock import WallClock
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.lossy_disk import SOURCE as DISK_SOURCE
 from jepsen.nodes.lossy_disk import LossyDisk
-from jepsen.nodes.preload import NoCompiler, compile_library
 from jepsen.nodes.process import NodeProcess
 from jepsen.nodes.products import Product
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import grpc
 
-from jepsen.client import EtcdClient, Login, RpcFailed
+from harness.client import EtcdClient, Login, RpcFailed
+from harness.ledger import ResourceLedger
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import ResourceLedger
 
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 10.0

@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Protocol
 
-from jepsen.nodes import released
+from harness import released
 from jepsen.nodes.address import Address
 
 SECRET = "jepsen-token"

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Self
 
-from jepsen.nodes.ledger import ResourceLedger
+from harness.ledger import ResourceLedger
 from jepsen.run import REPOSITORY
 
 RESPONSE_TIMEOUT_S = 120.0

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen.nodes.ledger import ResourceLedger
+from harness.ledger import ResourceLedger
 from jepsen.nodes.node_setup import fill_disk, free_bytes
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import ROOT

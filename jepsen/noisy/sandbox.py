@@ -12,9 +12,9 @@ import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from harness.ledger import ResourceLedger
 from jepsen.net.namespaces import CLIENT_PORT, METRICS_PORT, PEER_PORT, run
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.run import CannotRun
 
 UNSHARE = ("unshare", "--mount", "--net")

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import RpcFailed
+from harness.ledger import ResourceLedger
 from jepsen.checkers.set_full import check_sets
 from jepsen.checkers.watches import check_watches
 from jepsen.checkers.whole_store import KV_FUNCTIONS
-from jepsen.client import RpcFailed
 from jepsen.history import Event, pair_events, read_history
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.machine import describe_machine
 from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import Settings, find_product

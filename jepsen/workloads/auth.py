@@ -16,9 +16,9 @@ from typing import Any
 
 from dqlite_py.pb import auth_pb2 as auth
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NO_LOGIN, ROOT, check_permissions
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session, put
 from jepsen.workloads.workload import RunSize, Workload

@@ -9,9 +9,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.databases import check_databases
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.model.database import DONE, EXISTS, FULL, GROWTH_BYTES, MISSING
 from jepsen.nodes.process import NodeProcess

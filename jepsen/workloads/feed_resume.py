@@ -22,9 +22,9 @@ import msgpack
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.resumed_feeds import check_resumed_feeds
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.nodes.process import NodeProcess
 from jepsen.workloads import driver

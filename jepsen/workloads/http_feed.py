@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.feed import check_feed
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.http_append import HttpAppends
 from jepsen.workloads.session import Aborted, Reply, Session

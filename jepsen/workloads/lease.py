@@ -9,9 +9,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient
 from jepsen.checkers.leases import check_leases
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session, kv_json
 from jepsen.workloads.workload import RunSize, Workload

@@ -18,9 +18,9 @@ from typing import Any
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.locks import check_locks
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.lease import grant, keep_alive, revoke
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session, put

@@ -12,9 +12,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient, RpcFailed
 from jepsen.checkers.linearizable import check_membership
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session
 from jepsen.workloads.workload import RunSize, Workload

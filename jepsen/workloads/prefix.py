@@ -12,9 +12,9 @@ from functools import partial
 from random import Random
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient
 from jepsen.checkers.prefix import check_prefix
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, SharedDatabase, StatementRefused, statement

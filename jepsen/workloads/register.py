@@ -8,9 +8,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient
 from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session, get, kv_json, put
 from jepsen.workloads.workload import RunSize, Workload

@@ -19,10 +19,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient
 from jepsen.checkers.prefix import CUT
 from jepsen.checkers.result import Result
 from jepsen.checkers.rewind import EPOCH, FILLED, FORKED, TOLERANCE_S, WINDOW_MARGIN_S, check_rewinds, to_ranges
-from jepsen.client import EtcdClient
 from jepsen.controls import SMALL_PARTS
 from jepsen.history import FAIL, NEMESIS, OK, Event, Operation
 from jepsen.nodes.backups import Backups, CommandFailed, Window

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Sequence
 from random import Random
 
+from harness.client import EtcdClient
 from jepsen.checkers.result import Result
 from jepsen.checkers.set_full import check_sets
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session
 from jepsen.workloads.workload import RunSize, Workload

@@ -14,10 +14,10 @@ from random import Random
 from typing import Any, ClassVar
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.result import Result
 from jepsen.checkers.staleness import check_staleness
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.register import RotatingKeys
 from jepsen.workloads.session import Reply, Session

@@ -13,9 +13,9 @@ from random import Random
 from typing import Any, ClassVar
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness.client import EtcdClient
 from jepsen.checkers.bank import check_bank
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.nodes.process import NodeProcess
 from jepsen.workloads.session import Reply, Session

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from harness.client import RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.watches import check_watches
-from jepsen.client import RpcFailed
 from jepsen.history import INFO, OK, Event, Operation
 from jepsen.workloads.requests import send_op, send_txn
 from jepsen.workloads.session import Session, kv_json

@@ -15,9 +15,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb.webhook_pb2 import SetWebhookRequest
+from harness.client import RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.webhook import check_webhook
-from jepsen.client import RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.net.namespaces import tester_host
 from jepsen.workloads.http_feed import HttpFeed, appended_elements

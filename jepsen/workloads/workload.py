@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import ClassVar
 
+from harness.client import Login
 from jepsen.checkers.result import Result
-from jepsen.client import Login
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import Session
 

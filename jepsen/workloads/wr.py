@@ -7,9 +7,9 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.client import EtcdClient
 from jepsen.checkers.read_write import check_read_write
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.register import RotatingKeys
 from jepsen.workloads.session import TIMEOUT_S, Reply, Session, get, put

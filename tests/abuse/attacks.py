@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.kit import raw_h2 as h2
-from tests.kit.raw_h2_client import RawConnection, close_all
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.clients.raw_h2_client import RawConnection, close_all
 
 RANGE = b"/etcdserverpb.KV/Range"
 PUT = b"/etcdserverpb.KV/Put"

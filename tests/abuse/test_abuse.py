@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.processes import ServerProcess
 from tests.abuse.attacks import ATTACKS, UNDER_TLS
 from tests.abuse.victim import Bystander, run_attack, victim_server
-from tests.kit.processes import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.memory import peak_bytes
+from harness.processes import eventually
 from tests.abuse.attacks import GET_BIG, RANGE
 from tests.abuse.victim import BIG_BYTES, victim_server
-from tests.kit import raw_h2 as h2
-from tests.kit.memory import peak_bytes
-from tests.kit.processes import eventually
-from tests.kit.raw_h2_client import RawConnection
-from tests.kit.scraping import scrape
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.clients.raw_h2_client import RawConnection
+from tests.kit.clients.scraping import scrape
 
 pytestmark = pytest.mark.process
 

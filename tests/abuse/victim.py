@@ -17,12 +17,12 @@ import grpc
 
 from bench.measure import rss_mb
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import CHANNEL_OPTIONS
+from harness.pki import Authority
+from harness.processes import REPOSITORY, Cluster, ServerProcess
+from harness.products import under_test
+from harness.tls_servers import tls_server
 from tests.abuse.attacks import BIG_KEY, UNDER_TLS, AttackOutcome
-from tests.kit.etcd_client import CHANNEL_OPTIONS
-from tests.kit.pki import Authority
-from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
-from tests.kit.products import under_test
-from tests.kit.tls_servers import tls_server
 
 CALL_TIMEOUT_S = 20.0
 BIG_BYTES = 1_000_000

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.kit.fake_sql import FakeSql
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
+from tests.kit.fakes.sql import FakeSql
 
 HERE = Path(__file__).resolve().parent
 

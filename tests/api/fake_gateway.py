@@ -16,8 +16,8 @@ from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.api.disabled_auth import DisabledAuth
-from tests.kit.loop import run_virtual
-from tests.kit.web_client import RecordedResponse, call_handler, request
+from tests.kit.clients.web_client import RecordedResponse, call_handler, request
+from tests.kit.simulation.loop import run_virtual
 
 MAX_MESSAGE_BYTES = 1000
 RANGE_BODY = b'{"key":"Zm9v"}'

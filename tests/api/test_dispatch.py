@@ -19,7 +19,7 @@ from dqlite_py.api.routes import Access, Route, make_route
 from dqlite_py.config import ObservabilityConfig, load
 from dqlite_py.errors import KeyNotFound
 from dqlite_py.http.grpc.service import GrpcError
-from tests.kit.scraping import Scrape, read
+from tests.kit.clients.scraping import Scrape, read
 
 READ = "/etcdserverpb.KV/Range"
 WATCH = "/etcdserverpb.Watch/Watch"

@@ -11,8 +11,8 @@ from dqlite_py.api.gateway import METHOD_BY_URL_PATH
 from dqlite_py.api.web import ANY_ORIGIN, WebApp
 from dqlite_py.errors import Compacted, LeaseNotFound, NoLeader, NoSpace
 from tests.api.fake_gateway import RANGE_BODY, FakeGateway, run_with_gateway
-from tests.kit.fake_transport import settle
-from tests.kit.web_client import call_handler, chunks_of, request
+from tests.kit.clients.web_client import call_handler, chunks_of, request
+from tests.kit.fakes.transport import settle
 
 
 @pytest.mark.parametrize("prefix", ["/v3", "/v3beta"])

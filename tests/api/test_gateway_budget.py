@@ -10,8 +10,8 @@ import pytest
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.web import BodyReadError, WebRequest
 from tests.api.fake_gateway import FakeGateway
-from tests.kit.fake_transport import settle
-from tests.kit.web_client import RecordedResponse
+from tests.kit.clients.web_client import RecordedResponse
+from tests.kit.fakes.transport import settle
 
 SIZE_BYTES = 200
 INCOMPLETE_OBJECT = b'{"ID":1,"unknown":"' + b"x" * 150

@@ -13,8 +13,8 @@ from dqlite_py.api.json_messages import to_json
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.api.fake_gateway import FakeGateway, run_with_gateway
-from tests.kit.fake_transport import settle
-from tests.kit.web_client import RecordedResponse, chunks_of, request
+from tests.kit.clients.web_client import RecordedResponse, chunks_of, request
+from tests.kit.fakes.transport import settle
 
 
 def test_a_stream_sends_one_line_per_response() -> None:

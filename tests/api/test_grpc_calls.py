@@ -25,7 +25,7 @@ from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from tests.api.disabled_auth import gate_without_auth
-from tests.kit.fake_replica import FakeReplica
+from tests.kit.fakes.replica import FakeReplica
 
 TIMEOUT_S = 10.0
 LARGE = [kv_pb2.KeyValue(key=b"%d" % number, value=bytes(40_000)) for number in range(30)]

@@ -9,8 +9,8 @@ from typing import Any
 from dqlite_py.api.routes import Access, CallContext, make_route
 from dqlite_py.errors import NoLeader
 from tests.api.disabled_auth import gate_without_auth
-from tests.kit.fake_replica import FakeReplica
-from tests.kit.loop import run_virtual
+from tests.kit.fakes.replica import FakeReplica
+from tests.kit.simulation.loop import run_virtual
 
 TIMEOUT_S = 1.0
 HASLEADER_CALL = CallContext({"hasleader": "true"})

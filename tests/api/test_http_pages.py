@@ -22,8 +22,8 @@ from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.ports import LazySqlHttpHandler
-from tests.kit.fake_replica import FakeReplica
-from tests.kit.web_client import RecordedResponse, request
+from tests.kit.clients.web_client import RecordedResponse, request
+from tests.kit.fakes.replica import FakeReplica
 
 TIMEOUT_S = 5.0
 

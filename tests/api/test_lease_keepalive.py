@@ -13,7 +13,7 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import CallContext
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.fake_replica import FakeReplica
+from tests.kit.fakes.replica import FakeReplica
 
 LATEST = 5
 

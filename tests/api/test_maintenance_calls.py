@@ -16,8 +16,8 @@ from dqlite_py.errors import NotRead, RequestTimeout
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import DatabaseCopy
 from tests.api.test_grpc_calls import RunningServer, grpc_error_of, run_with_server
-from tests.kit.fake_replica import FakeReplica
-from tests.kit.loop import run_virtual
+from tests.kit.fakes.replica import FakeReplica
+from tests.kit.simulation.loop import run_virtual
 
 
 def test_status_names_alarms_and_a_missing_leader() -> None:

@@ -12,8 +12,8 @@ import pytest
 import uvloop
 
 from dqlite_py.api.listeners import HttpServer
+from harness.pki import Authority
 from tests.http.test_client_port_stop import failed, no_page
-from tests.kit.pki import Authority
 
 
 class Handshake:

@@ -13,8 +13,8 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.kv import routes
 from dqlite_py.http.grpc.service import CallContext
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_auth import SingleAuth
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_auth import SingleAuth
+from tests.kit.fakes.single_etcd import SingleEtcd
 
 
 def test_the_single_key_fast_path_matches_the_general_path() -> None:

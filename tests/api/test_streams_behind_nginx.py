@@ -14,8 +14,8 @@ from urllib.request import Request, urlopen
 import pytest
 
 import dqlite_py
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, eventually, run, spawn
+from harness.ports import free_ports
+from harness.processes import Cluster, eventually, run, spawn
 from tests.kit.requirements import require_program
 
 pytestmark = pytest.mark.process

@@ -14,8 +14,8 @@ from dqlite_py.auth.cache import AuthCache
 from dqlite_py.kv.commands import KvCommand, KvCommandKind, decode_command, decode_kv_metadata, encode_command
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_auth import SingleAuth
-from tests.kit.users import add_user, grant_role
+from tests.kit.clients.users import add_user, grant_role
+from tests.kit.fakes.single_auth import SingleAuth
 
 
 class AuthMember:

@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py.auth import refusals, tables
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_auth import SingleAuth
-from tests.kit.users import READ, WRITE, add_user, grant, grant_role
+from tests.kit.clients.users import READ, WRITE, add_user, grant, grant_role
+from tests.kit.fakes.single_auth import SingleAuth
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.range_encoding import EncodedRangeResponse, LazyRangeResponse
 from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_auth import SingleAuth
-from tests.kit.single_etcd import op_delete, op_put, op_range, op_txn
-from tests.kit.users import READ, WRITE, add_user, grant, grant_role
+from tests.kit.clients.users import READ, WRITE, add_user, grant, grant_role
+from tests.kit.fakes.single_auth import SingleAuth
+from tests.kit.fakes.single_etcd import op_delete, op_put, op_range, op_txn
 
 RequestSender = Callable[[SingleAuth, Caller | None], Any]
 

@@ -28,9 +28,9 @@ from dqlite_py.auth.tokens import SimpleTokens
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, others_than, run_virtual
-from tests.kit.users import grant, grant_role
+from tests.kit.clients.users import grant, grant_role
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, others_than, run_virtual
 
 STEPS = 60
 LIMIT_S = 900.0

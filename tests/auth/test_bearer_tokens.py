@@ -18,13 +18,13 @@ import pytest
 from dqlite_py.auth import refusals, tables
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.nodes.released import COMMITS
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import Dqlite, Options
-from tests.kit.released import CURRENT_SERVER, released_server, runs_as
-from tests.kit.served_cluster import ServedCluster
-from tests.kit.sim_scenarios import run_scenario
-from tests.kit.users import UserClient, add_user, enable_auth_with_users
+from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
+from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.products import Dqlite, Options
+from harness.released import COMMITS
+from tests.kit.clients.users import UserClient, add_user, enable_auth_with_users
+from tests.kit.simulation.scenarios import run_scenario
+from tests.kit.simulation.served_cluster import ServedCluster
 from tests.simulation.test_revocation import RevocationScenario
 
 READ = rpc.RangeRequest(key=b"dqlite/sql/one")

@@ -10,8 +10,8 @@ from dqlite_py.lease.service import LeaseStore
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.storage.read_scheduler import ReadScheduler
-from tests.kit.loop import run_virtual
-from tests.kit.single_auth import SingleAuth
+from tests.kit.fakes.single_auth import SingleAuth
+from tests.kit.simulation.loop import run_virtual
 
 
 class InlineReader:

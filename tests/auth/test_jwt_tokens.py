@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from dqlite_py.auth.jwt_tokens import InvalidSigningKey, JwtTokens, load_signing_keys
 from dqlite_py.auth.refusals import InvalidAuthToken, VerifyOnlyKey
 from dqlite_py.auth.state import Caller
-from tests.kit.pki import Authority
+from harness.pki import Authority
 
 ALICE = Caller("alice", 7)
 SECRET = b"s" * 64

@@ -17,9 +17,9 @@ from dqlite_py.auth import passwords, tables
 from dqlite_py.auth.fair_queue import FairQueue
 from dqlite_py.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
 from dqlite_py.errors import TooManyRequests
-from tests.kit.loop import run_virtual
+from tests.kit.fakes.single_auth import SingleAuth
 from tests.kit.requirements import requires, unavailable
-from tests.kit.single_auth import SingleAuth
+from tests.kit.simulation.loop import run_virtual
 
 CHECK_S = 0.1
 HERE, ELSEWHERE = "10.0.0.1", "10.0.0.2"

@@ -14,8 +14,8 @@ from dqlite_py.auth.cache import build_store_token_request
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv.commands import ExpireTokensRequest, KvCommand, KvCommandKind, encode_command
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_auth import TTL_S, SingleAuth
-from tests.kit.users import add_user
+from tests.kit.clients.users import add_user
+from tests.kit.fakes.single_auth import TTL_S, SingleAuth
 
 
 @pytest.fixture

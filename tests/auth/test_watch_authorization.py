@@ -15,7 +15,7 @@ from dqlite_py.api.watch import WatchAuthorizer, routes
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.single_auth import SingleAuth
+from tests.kit.fakes.single_auth import SingleAuth
 
 REVOKE = rpc.AuthUserRevokeRoleRequest(name="alice", role="as")
 

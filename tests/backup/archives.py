@@ -10,7 +10,7 @@ from dqlite_py.backup.inventory import BackupLister, format_time
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.segments import ArchiveSegment
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest
-from tests.kit.processes import ServerProcess, eventually
+from harness.processes import ServerProcess, eventually
 
 
 def segments_in(place: Path) -> list[ArchiveSegment]:

@@ -20,7 +20,7 @@ from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.core.free_space import SpaceReport
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 CLUSTER = 7
 NOON_S = datetime(2026, 6, 1, 12, 0).timestamp()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from jepsen.nodes.bucket import HOST
+from harness.bucket import HOST
 
 FAULTS = ("unavailable", "lost-response", "truncated-response", "damaged-request")
 

@@ -21,13 +21,13 @@ from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
 from dqlite_py.cli.main import main
 from dqlite_py.errors import PeerFailed, PeerUnreachable, RequestTimeout
-from jepsen.nodes import released
+from harness import released
+from harness.mixed_versions import released_server, runs_as
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Options
 from tests.backup.archives import segments_in, wait_archived
-from tests.kit.loop import run_virtual
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Options
-from tests.kit.released import released_server, runs_as
-from tests.kit.scraping import page
+from tests.kit.clients.scraping import page
+from tests.kit.simulation.loop import run_virtual
 
 Capture = pytest.CaptureFixture[str]
 

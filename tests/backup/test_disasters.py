@@ -24,11 +24,11 @@ from dqlite_py.client.transport import DROP_DATABASE_RPC, run_blocking
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
 from dqlite_py.vfs.file_header import empty_database_image
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import Dqlite, Options, etcd_binary
+from harness.etcd_client import RpcFailed
+from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.products import Dqlite, Options, etcd_binary
+from tests.kit.clients.users import UserClient, enable_auth_with_users, grant
 from tests.kit.requirements import ETCD
-from tests.kit.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 

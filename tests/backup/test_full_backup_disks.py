@@ -20,12 +20,12 @@ from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS, FreeSpaceFloors
+from harness.processes import Cluster, eventually
+from harness.products import Dqlite, Options
 from tests.backup.archives import manifest_of, rewind_to, wait_recoverable
 from tests.backup.fake_member import CLUSTER, write_empty_snapshot
 from tests.backup.history_model import damage_file
 from tests.backup.writing_member import WritingMember, digests_in
-from tests.kit.processes import Cluster, eventually
-from tests.kit.products import Dqlite, Options
 from tests.kit.requirements import MOUNTS, requires
 
 MIB = 1 << 20

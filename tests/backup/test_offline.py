@@ -19,12 +19,12 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import HardState
 from dqlite_py.system.disk import OsDisk
-from jepsen.nodes.released import FIRST, SECOND, THIRD
+from harness.etcd_client import RpcFailed
+from harness.mixed_versions import released_server
+from harness.processes import Cluster
+from harness.products import Dqlite, Options
+from harness.released import FIRST, SECOND, THIRD
 from tests.backup.test_disasters import database
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite, Options
-from tests.kit.released import released_server
 
 pytestmark = pytest.mark.process
 LONG = pytest.mark.long

@@ -9,11 +9,11 @@ import pytest
 
 import dqlite_py
 from dqlite_py.backup.snapshot_file import SnapshotRefused
+from harness.processes import Cluster
+from harness.products import Dqlite, Options
 from tests.backup.archives import manifest_of, moment_between_writes, rewind_to, segments_in, wait_recoverable
 from tests.backup.test_disasters import run_snapshot, snapshot
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite, Options
-from tests.kit.workload import Writers
+from tests.kit.clients.workload import Writers
 
 pytestmark = pytest.mark.process
 

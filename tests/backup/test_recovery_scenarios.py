@@ -18,11 +18,11 @@ import pytest
 
 from dqlite_py.backup.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Dqlite, Options
 from tests.backup.archives import moment_between_writes, segments_in, wait_archived, wait_recoverable
 from tests.backup.fake_member import write_empty_snapshot
 from tests.backup.history_model import damage_file
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, Options
 
 pytestmark = pytest.mark.process
 

@@ -14,12 +14,12 @@ import dqlite_py
 from dqlite_py.backup.inventory import BackupLister, format_time
 from dqlite_py.backup.segments import to_ms
 from dqlite_py.cli.main import main
-from jepsen.nodes import released
+from harness import released
+from harness.mixed_versions import released_server
+from harness.processes import Cluster, eventually
+from harness.products import Dqlite, Options
 from tests.backup.archives import moment_between_writes, wait_archived
-from tests.integration.test_upgrade_files import snapshot_command
-from tests.kit.processes import Cluster, eventually
-from tests.kit.products import Dqlite, Options
-from tests.kit.released import released_server
+from tests.upgrade.test_upgrade_files import snapshot_command
 
 pytestmark = pytest.mark.process
 REPOSITORY = Path(dqlite_py.__file__).parent.parent

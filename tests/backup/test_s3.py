@@ -22,14 +22,14 @@ from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
-from jepsen.nodes.bucket import BUCKET, HOST, BucketServer, why_no_bucket
+from harness.bucket import BUCKET, HOST, BucketServer, why_no_bucket
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.products import Dqlite, Options
 from tests.backup.destination_model import Crash, DestinationModel, new_key
 from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
 from tests.backup.test_snapshot_file import ORIGIN, keyspace
 from tests.docs.pages import DOCS, code_blocks
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import Dqlite, Options
 from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process

@@ -15,10 +15,10 @@ from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, S
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
+from harness.processes import Cluster
+from harness.products import Dqlite, Options
 from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, fail_first_listings, write_empty_snapshot
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite, Options
-from tests.kit.scraping import scrape
+from tests.kit.clients.scraping import scrape
 
 YEARS_S = 1e8
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.kit.processes import REPOSITORY
+from harness.processes import REPOSITORY
 
 ROW = re.compile(r"\| (?P<way>[\w-]+) \| (?P<who>[\w ]+) \| (?P<calls>\d+) \| \d+ \| \d+ \|")
 

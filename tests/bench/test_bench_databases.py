@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bench.databases import measure
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
 
 pytestmark = pytest.mark.process
 

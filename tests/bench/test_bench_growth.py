@@ -10,7 +10,7 @@ from bench import growth
 from bench.blocking_client import BlockingGrpcClient
 from bench.failures import CannotMeasure
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
 from tests.kit.requirements import ETCD
 
 KEYS = 1100  # three pages

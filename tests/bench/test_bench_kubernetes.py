@@ -16,7 +16,7 @@ from bench.failures import CannotMeasure, Violation
 from bench.kubernetes import Plan, markdown, measure_round, summarize
 from bench.kubernetes_cluster import Objects, generator_program
 from bench.kubernetes_history import History, HistoryChecker
-from tests.kit.products import Dqlite
+from harness.products import Dqlite
 
 PODS, NODES = "/registry/pods/", "/registry/nodes/"
 POD, NODE = PODS + "default/a", NODES + "b"

@@ -17,7 +17,7 @@ from bench.measure import spread_concurrency
 from bench.scenarios import attempt, check_perf_verdicts
 from bench.wire import KEY_COUNT, METHODS, encode_request, encode_update_txn
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import ServerProcess
+from harness.processes import ServerProcess
 
 H2LOAD_OUTPUT = """\
 finished in 1.50s, 5304.67 req/s, 352.30KB/s

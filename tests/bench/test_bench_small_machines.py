@@ -15,9 +15,9 @@ from bench.kubernetes import Plan
 from bench.kubernetes_cluster import Objects, generator_program
 from bench.small_machines import Machine, failures, require_throttled
 from bench.throttling import parent_cgroup, slow_sync_launcher
+from harness.processes import run
+from harness.products import Dqlite
 from jepsen.noisy.memory import CGROUP_ROOT, OWN_CGROUPS
-from tests.kit.processes import run
-from tests.kit.products import Dqlite
 from tests.kit.requirements import Requirement, program
 
 SAMPLE = {"rss_mb": [90.0, 60.0], "descriptors": [70, 60], "min_ms": 21.0, "max_member_cores": 0.25}

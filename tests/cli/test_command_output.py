@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from dqlite_py.cli.main import main
-from tests.kit.processes import REPOSITORY, eventually
+from harness.processes import REPOSITORY, eventually
 
 COMMAND = [sys.executable, "-m", "dqlite_py"]
 

@@ -13,9 +13,9 @@ import pytest
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import TOKEN, Address, under_test
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.products import TOKEN, Address, under_test
 
 pytestmark = pytest.mark.process
 

@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
-from tests.kit.pki import Authority, KeyPair
+from harness.pki import Authority, KeyPair
 
 METHOD = "Status"
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from dqlite_py.cli.demo import cluster
-from tests.kit.processes import eventually, run
+from harness.processes import eventually, run
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 

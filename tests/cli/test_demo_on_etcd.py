@@ -12,7 +12,7 @@ from rich.console import Console
 from dqlite_py.cli.demo import cluster as demo_cluster
 from dqlite_py.cli.demo.cluster import DemoCluster, DemoFailed, ServerLayout, allocate_layouts
 from dqlite_py.cli.demo.tour import DemoTour
-from tests.kit.products import etcd_binary
+from harness.products import etcd_binary
 from tests.kit.requirements import ETCD
 
 pytestmark = [pytest.mark.process, pytest.mark.requires(ETCD)]

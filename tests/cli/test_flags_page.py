@@ -14,9 +14,9 @@ from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, ServerConfig, flag_ali
 from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
 from dqlite_py.config.settings_file import SECTIONS, read_config_file
 from dqlite_py.errors import InvalidSetting
+from harness.processes import run
+from harness.products import etcd_binary
 from tests.cli.flags_page import OTHER_DEFAULTS, OWN, PAGE, render_page
-from tests.kit.processes import run
-from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 
 # The flags of etcd 3.6 and 3.7 that 3.5.1 lacks, listed here because those binaries are optional.

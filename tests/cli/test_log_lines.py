@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.logs import MAX_QUEUED_BYTES, LineFormatter, NonBlockingLogHandler
-from tests.kit.processes import eventually
+from harness.processes import eventually
 
 LINE = "x" * 100
 

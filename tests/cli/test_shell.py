@@ -29,7 +29,7 @@ from dqlite_py.cli.shell.file_commands import MAX_SINGLE_REQUEST_BYTES
 from dqlite_py.cli.shell.prompt import SqlCompleter
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.client import Connection
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 from tests.kit.requirements import program
 
 CONTROL = re.compile(r"\x1b(?:\[[0-9;?]*[a-zA-Z]|[^\[])")

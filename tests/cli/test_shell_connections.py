@@ -15,9 +15,9 @@ from dqlite_py.cli.main import main
 from dqlite_py.client.transport import READ_RPC, CallFailed, run_blocking
 from dqlite_py.http.h2 import frames
 from dqlite_py.pb import sql_pb2
-from tests.kit.pki import Authority
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster
+from harness.pki import Authority
+from harness.ports import free_ports
+from harness.processes import Cluster
 
 pytestmark = pytest.mark.process
 

@@ -14,7 +14,7 @@ import pytest
 from dqlite_py.cli.main import main
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from tests.cli.test_shell import arguments_for, sql
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 HOSTILE = "\x1b]0;title\x07\x1b[31m\x9b\u202e"
 SCHEMA = f"""

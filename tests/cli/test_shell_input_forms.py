@@ -14,9 +14,9 @@ import pytest
 from dqlite_py import inserts, sqltext
 from dqlite_py.cli.shell.batches import batch_writes
 from dqlite_py.cli.shell.splitter import split_input
+from harness.processes import eventually
 from tests.cli.test_shell import arguments_for, sql
-from tests.kit.fake_sql import FakeSql
-from tests.kit.processes import eventually
+from tests.kit.fakes.sql import FakeSql
 
 FRAGMENTS = [
     *(";", ";", "\n", "\n", " ", "'", '"', "`", "[", "]", "--", "/*", "*/", "-", "/", "x"),

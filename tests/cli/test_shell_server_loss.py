@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Dqlite
+from harness.processes import Cluster, ServerProcess
+from harness.products import Dqlite
 
 pytestmark = pytest.mark.process
 

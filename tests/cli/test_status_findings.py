@@ -16,9 +16,9 @@ from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.cli.rpc import find_member
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from tests.kit.fake_status_servers import FakeStatus, fake_status_servers, member
-from tests.kit.pki import Authority
-from tests.kit.ports import free_ports
+from harness.pki import Authority
+from harness.ports import free_ports
+from tests.kit.fakes.status_servers import FakeStatus, fake_status_servers, member
 
 DAY_S = 86_400
 

@@ -22,7 +22,7 @@ from dqlite_py.client import exceptions
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql.machine import enforce_quota
 from dqlite_py.sqlite.user.statements import StatementError
-from tests.kit.ports import free_ports
+from harness.ports import free_ports
 
 SQL = ["sql", "app", "-c", "SELECT 1"]
 

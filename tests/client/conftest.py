@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.fake_sql import FakeSql
-from tests.kit.sql_drivers import Driver, sqlite3_driver
+from tests.kit.clients.sql_drivers import Driver, sqlite3_driver
+from tests.kit.fakes.sql import FakeSql
 
 
 @pytest.fixture(scope="session")

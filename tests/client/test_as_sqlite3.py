@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from tests.kit.clients.sql_drivers import Driver
 from tests.kit.requirements import not_applicable
-from tests.kit.sql_drivers import Driver
 
 FAMILY = """
 CREATE TABLE parent(id INTEGER PRIMARY KEY, name);

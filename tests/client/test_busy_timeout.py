@@ -12,8 +12,8 @@ from dqlite_py.client import session
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.write.write_queue import database_locked_error
 from tests.client.test_outcomes import DriverAndFake, connect_with_table, count
-from tests.kit.fake_sql_database import FakeDatabase
-from tests.kit.sql_drivers import Driver
+from tests.kit.clients.sql_drivers import Driver
+from tests.kit.fakes.sql_database import FakeDatabase
 
 
 def lock_database(monkeypatch: pytest.MonkeyPatch, attempts: range) -> list[int]:

@@ -18,8 +18,8 @@ from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.client import failover, sockets
 from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import CallFailed
-from tests.kit.fake_sql import FakeSql
-from tests.kit.processes import free_ports
+from harness.processes import free_ports
+from tests.kit.fakes.sql import FakeSql
 
 Connect = Callable[..., None]
 ENDLESS_S = 600.0  # longer than a test may take

@@ -11,8 +11,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py import client
+from tests.kit.clients.sql_drivers import Driver
 from tests.kit.requirements import not_applicable
-from tests.kit.sql_drivers import Driver
 
 EXCEPTION_BASES = {
     "Warning": None,

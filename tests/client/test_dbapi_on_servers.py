@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py import client
+from harness.processes import Cluster
 from tests.client.test_dbapi import *  # noqa: F403
-from tests.kit.processes import Cluster
+from tests.kit.clients.sql_drivers import Driver
 from tests.kit.requirements import not_applicable
-from tests.kit.sql_drivers import Driver
 
 pytestmark = pytest.mark.process
 NUMBERS = count()

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, run
-from tests.kit.products import Dqlite
+from harness.ports import free_ports
+from harness.processes import Cluster, run
+from harness.products import Dqlite
 
 pytestmark = pytest.mark.process
 

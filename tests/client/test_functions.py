@@ -15,10 +15,10 @@ import pytest
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
+from tests.client.programs.functions import Total, register_functions
+from tests.client.programs.generator import COMMIT, Step, run_step
 from tests.client.test_in_place_of_sqlite3 import Opener, connect, member, url  # noqa: F401 - fixtures
-from tests.kit.sql_client import SqlClient
-from tests.programs.functions import Total, register_functions
-from tests.programs.generator import COMMIT, Step, run_step
+from tests.kit.clients.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
 

@@ -13,7 +13,7 @@ import pytest
 import dqlite_py
 from dqlite_py.client import idempotency_keys
 from dqlite_py.sql import idempotency, idempotency_table
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 INSERT = "INSERT INTO t VALUES(1)"
 

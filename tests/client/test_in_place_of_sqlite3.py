@@ -15,11 +15,11 @@ import pytest
 from sqlalchemy import create_engine
 
 import dqlite_py
-from jepsen.nodes.released import COMMITS
-from tests.kit.processes import Cluster, addresses
-from tests.kit.products import TOKEN
-from tests.kit.released import released_server
-from tests.programs.generator import COMMIT, Step, run_step
+from harness.mixed_versions import released_server
+from harness.processes import Cluster, addresses
+from harness.products import TOKEN
+from harness.released import COMMITS
+from tests.client.programs.generator import COMMIT, Step, run_step
 
 pytestmark = pytest.mark.process
 

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from tests.kit.processes import Cluster, addresses, eventually
-from tests.kit.products import TOKEN
+from harness.processes import Cluster, addresses, eventually
+from harness.products import TOKEN
 
 pytestmark = pytest.mark.process
 NUMBERS = count()

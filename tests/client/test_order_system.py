@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import client
-from tests.kit.fake_sql import FakeSql
-from tests.kit.order_system import PRODUCTS, STOCK, Shop, run
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
+from tests.client.order_system import PRODUCTS, STOCK, Shop, run
+from tests.kit.fakes.sql import FakeSql
 
 KILL_EVERY_S = 3.0
 CLERKS = 4

@@ -13,9 +13,9 @@ import pytest
 from dqlite_py import client
 from dqlite_py.client import session, transaction
 from dqlite_py.sql import values
-from tests.kit.fake_sql import FakeSql
-from tests.kit.ports import free_ports
-from tests.kit.sql_drivers import Driver
+from harness.ports import free_ports
+from tests.kit.clients.sql_drivers import Driver
+from tests.kit.fakes.sql import FakeSql
 
 DriverAndFake = tuple[Driver, FakeSql]
 MANY_ROWS = "WITH RECURSIVE r AS (SELECT 1 AS a UNION ALL SELECT a + 1 FROM r LIMIT 500) SELECT * FROM r"

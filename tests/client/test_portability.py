@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.client import transport
-from tests.kit.pki import Authority
-from tests.kit.processes import Cluster
-from tests.kit.tls_servers import secure_cluster
+from harness.pki import Authority
+from harness.processes import Cluster
+from harness.tls_servers import secure_cluster
 
 SCRIPT = Path(__file__).with_name("without_unix.py")
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import client
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 TABLES = """
 CREATE TABLE item(id INTEGER PRIMARY KEY, n INT UNIQUE, name TEXT CHECK(length(name) < 4));

@@ -16,9 +16,9 @@ import dqlite_py
 from dqlite_py import sqltext
 from dqlite_py.client import statements
 from dqlite_py.pb import sql_pb2
-from tests.kit import fake_sql
-from tests.kit.fake_sql import FakeSql
-from tests.kit.fake_sql_database import FakeDatabase
+from tests.kit.fakes import sql as fake_sql
+from tests.kit.fakes.sql import FakeSql
+from tests.kit.fakes.sql_database import FakeDatabase
 
 
 @pytest.fixture

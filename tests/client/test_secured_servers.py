@@ -10,9 +10,9 @@ import pytest
 
 from dqlite_py import client
 from dqlite_py.cli.main import main
-from tests.kit.pki import Authority
-from tests.kit.tls_servers import credentials, secure_cluster
-from tests.kit.users import UserClient, enable_auth_with_users, grant
+from harness.pki import Authority
+from harness.tls_servers import credentials, secure_cluster
+from tests.kit.clients.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 

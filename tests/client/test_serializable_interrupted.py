@@ -6,7 +6,7 @@ import pytest
 
 from dqlite_py import client, connect
 from dqlite_py.client.session import ClientTransaction
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 
 def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ from sqlalchemy.orm import Session, registry
 
 from dqlite_py import client
 from tests.kit import dialects
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 METADATA = MetaData()
 DRINK = Table("drink", METADATA, Column("id", Integer, primary_key=True), Column("name", String))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tests.kit.processes import run
+from harness.processes import run
 
 
 def test_the_dialect_complies() -> None:

@@ -10,7 +10,7 @@ from dqlite_py import client, connect
 from dqlite_py.client.session import ClientTransaction
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG
-from tests.kit.fake_sql import FakeSql
+from tests.kit.fakes.sql import FakeSql
 
 
 @pytest.mark.parametrize("code", [SQLITE_TOOBIG, SQLITE_INTERRUPT])

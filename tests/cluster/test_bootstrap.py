@@ -26,8 +26,8 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.peers.frames import read_frame_body
 from dqlite_py.replica.contract import Member
-from tests.kit.loop import run_virtual
-from tests.kit.network import SimNetwork, SimStream
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.network import SimNetwork, SimStream
 
 TOKEN = ClusterToken.parse("open-sesame")
 LISTED = tuple((f"n{one}", (f"http://n{one}:2380",)) for one in (1, 2, 3))

@@ -12,7 +12,7 @@ from dqlite_py.cluster.initial_state import ClusterOrigin, MemberWithoutData
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir
 from dqlite_py.replica.contract import Member
-from tests.kit.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 MEMBERS = (
     Member(2**64 - 1, "nä", ("http://a:1", "http://a:2"), ("http://a:3",), False),

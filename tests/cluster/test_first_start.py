@@ -19,8 +19,8 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.contract import Member
 from dqlite_py.server import startup
 from dqlite_py.server.startup import open_or_join_cluster
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.sim_cluster import SMALL_STORAGE
+from tests.kit.simulation.cluster import SMALL_STORAGE
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 MEMBERS = (
     Member(6, "n1", ("http://a:2380",), ("http://a:2379",), False),

@@ -17,7 +17,7 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed, ConnectionLost, StartRefused, TooManyLearners
 from dqlite_py.pb import join_pb2
 from dqlite_py.replica.contract import Member
-from tests.kit.member_list_replica import MemberListReplica
+from tests.cluster.member_list_replica import MemberListReplica
 
 TOKEN = ClusterToken.parse("open-sesame")
 REQUEST = JoinRequest("n2", ("http://127.0.0.1:11",), ("http://127.0.0.1:12",))

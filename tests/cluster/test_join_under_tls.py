@@ -24,8 +24,8 @@ from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import TlsFiles, server_context
 from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
-from tests.kit.member_list_replica import MemberListReplica
-from tests.kit.pki import Authority, KeyPair
+from harness.pki import Authority, KeyPair
+from tests.cluster.member_list_replica import MemberListReplica
 
 SHORT = ClusterToken.parse("open-sesame")
 REQUEST = JoinRequest("n2", ("https://127.0.0.1:11",), ("https://127.0.0.1:12",))

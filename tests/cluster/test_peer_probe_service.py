@@ -18,9 +18,9 @@ from dqlite_py.peers.frames import encode_frame, read_frame_body
 from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
-from tests.kit.loop import SimClock, run_virtual
-from tests.kit.member_list_replica import MemberListReplica
-from tests.kit.network import SimNetwork, SimStream
+from tests.cluster.member_list_replica import MemberListReplica
+from tests.kit.simulation.loop import SimClock, run_virtual
+from tests.kit.simulation.network import SimNetwork, SimStream
 
 TOKEN = ClusterToken.parse("open-sesame")
 DISK_ID = b"m" * 16

@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.cluster.admission import MIN_STABLE_S, LearnerPromoter
 from dqlite_py.errors import LearnerNotReady, NotLeader, PeerFailed
 from dqlite_py.replica.contract import Member
-from tests.kit.loop import run_virtual
-from tests.kit.member_list_replica import MemberListReplica
+from tests.cluster.member_list_replica import MemberListReplica
+from tests.kit.simulation.loop import run_virtual
 
 ABANDONED_AFTER_S = 60.0
 

@@ -19,9 +19,9 @@ import pytest
 from dqlite_py.cluster.admission import LearnerPromoter, has_ever_served_clients
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.replica.contract import Member
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import JoiningReplica, peer_url
-from tests.kit.sim_scenarios import isolate, put, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import JoiningReplica, peer_url
+from tests.kit.simulation.scenarios import isolate, put, run_scenario
 
 ABANDONED_AFTER_S = 20.0
 RECOVERY_S = 30.0  # enough for several elections and a snapshot transfer

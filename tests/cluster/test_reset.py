@@ -21,8 +21,8 @@ from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, HardState, encode_
 from dqlite_py.replica.consensus.member_changes import MemberChangeContext, encode_change_context
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.sim_cluster import SMALL_STORAGE
+from tests.kit.simulation.cluster import SMALL_STORAGE
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 OLD = 5
 MEMBERS = tuple(

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.machines import Machine, Machines
+from harness.machines import Machine, Machines
+from harness.slow_links import SlowLinks
 from tests.kit.requirements import NETWORK_NAMESPACES, TUN_DEVICE, requires
-from tests.kit.slow_links import SlowLinks
 
 ONE_WAY_MS, LOSS_PERCENT = 100, 5
 CATCH_UP_TIMEOUT_S = 600.0

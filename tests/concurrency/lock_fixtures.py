@@ -21,9 +21,9 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.single_replica import SingleReplica
+from tests.kit.fakes.single_replica import SingleReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.loop import run_virtual
 
 ELECTION_TIMEOUT_S = 1.0
 SETTLE_S = 1.0  # virtual time; long enough for anything but an election or an expiry

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.concurrency.lock_fixtures import SETTLE_S, LockCluster, SingleMemberLocks, on_one_member, on_three_members
-from tests.kit.sim_scenarios import isolate
+from tests.kit.simulation.scenarios import isolate
 
 
 @pytest.mark.parametrize("turns", range(6))

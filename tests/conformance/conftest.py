@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kit.processes import Cluster
-from tests.kit.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
+from harness.processes import Cluster
+from harness.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.kit.requirements import ETCD, requires
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tests.kit.products import NEWER_ETCD, VERSIONS, EtcdVersion
+from harness.products import NEWER_ETCD, VERSIONS, EtcdVersion
 
 FORMS = ("simple", "json", "fields", "table")
 

@@ -28,8 +28,8 @@ import pytest
 
 from dqlite_py.auth.state import is_valid_range
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster
-from tests.kit.users import UserClient, add_user, permission
+from harness.processes import Cluster
+from tests.kit.clients.users import UserClient, add_user, permission
 
 SEEDS = [int(seed) for seed in os.environ.get("DIFFERENTIAL_SEEDS", "1,2").split(",")]
 REQUESTS = int(os.environ.get("DIFFERENTIAL_REQUESTS", "300"))

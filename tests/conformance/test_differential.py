@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient
-from tests.kit.processes import Cluster
-from tests.kit.requests import RequestSource, comparable, is_local, send_request
+from harness.etcd_client import EtcdClient
+from harness.processes import Cluster
+from tests.kit.models.random_requests import RequestSource, comparable, is_local, send_request
 
 SEEDS = [int(seed) for seed in os.environ.get("DIFFERENTIAL_SEEDS", "1,2").split(",")]
 REQUESTS = int(os.environ.get("DIFFERENTIAL_REQUESTS", "400"))

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
-from tests.kit.etcdctl import FollowedCommand, etcdctl, etcdctl_json, etcdctl_ok
-from tests.kit.processes import Cluster, eventually, run
-from tests.kit.products import Etcd, etcd_binary, under_test
+from harness.etcdctl import FollowedCommand, etcdctl, etcdctl_json, etcdctl_ok
+from harness.processes import Cluster, eventually, run
+from harness.products import Etcd, etcd_binary, under_test
 
 pytestmark = pytest.mark.process
 

@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcdctl import FollowedCommand, comparable, etcdctl, etcdctl_ok
+from harness.processes import Cluster, WaitTimeout, eventually
+from harness.products import NEWER_ETCD, OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.conformance.etcdctl_commands import FORMS, NOT_COMPARED, TOPICS, EtcdctlCommand
-from tests.kit.etcdctl import FollowedCommand, comparable, etcdctl, etcdctl_ok
-from tests.kit.processes import Cluster, WaitTimeout, eventually
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.kit.requirements import not_applicable, real_etcd, requires
 
 pytestmark = pytest.mark.process

@@ -35,8 +35,8 @@ from typing import Any
 
 import pytest
 
-from tests.kit.processes import Cluster
-from tests.kit.products import OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, under_test
+from harness.processes import Cluster
+from harness.products import OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, under_test
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process

@@ -15,10 +15,10 @@ import pytest
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.lock_client import LockClient
-from tests.kit.processes import Cluster, eventually
-from tests.kit.products import Etcd, Options, under_test
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.processes import Cluster, eventually
+from harness.products import Etcd, Options, under_test
+from tests.kit.clients.lock_client import LockClient
 
 pytestmark = pytest.mark.process
 

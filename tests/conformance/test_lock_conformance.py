@@ -18,11 +18,11 @@ from google.protobuf.message import Message
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import health_pb2 as health
 from dqlite_py.pb import lock_pb2 as lock
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.processes import Cluster
+from harness.products import VERSIONS, Etcd, under_test
 from tests.conformance.test_gateway_differential import ClientPair, HttpClient, lines_of
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.lock_client import ELECTION, LOCK
-from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, under_test
+from tests.kit.clients.lock_client import ELECTION, LOCK
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process

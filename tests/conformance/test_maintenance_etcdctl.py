@@ -10,9 +10,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from tests.kit.etcdctl import comparable, etcdctl, etcdctl_json, etcdctl_ok
-from tests.kit.processes import Cluster
-from tests.kit.products import Etcd, Options, under_test
+from harness.etcdctl import comparable, etcdctl, etcdctl_json, etcdctl_ok
+from harness.processes import Cluster
+from harness.products import Etcd, Options, under_test
 
 pytestmark = pytest.mark.process
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, Options, under_test
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.processes import Cluster
+from harness.products import VERSIONS, Etcd, Options, under_test
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process

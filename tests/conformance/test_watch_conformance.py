@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Stream
-from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, EtcdVersion
+from harness.etcd_client import EtcdClient, Stream
+from harness.processes import Cluster
+from harness.products import VERSIONS, EtcdVersion
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process

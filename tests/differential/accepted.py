@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from harness.products import NEWER_ETCD, OLDER_ETCD
 from tests.differential.accepted_auth import ACCEPTED_AUTH
 from tests.differential.accepted_types import AcceptedDifference, Mismatch
 from tests.differential.methods import METHODS
 from tests.differential.responses import UNKNOWN_LEASE
 from tests.differential.watches import UNWATCHED
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 
 # The error prefixes for an unparsable message, in unary calls and in streams.
 MALFORMED = ("grpc: error unmarshalling request: ", "grpc: failed to unmarshal the received message ")

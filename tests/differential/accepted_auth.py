@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from harness.products import NEWER_ETCD, OLDER_ETCD
 from tests.differential.accepted_types import AcceptedDifference, Mismatch
 from tests.differential.methods import METHODS
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 
 NOT_ALLOWED = ("etcdserver: user name is empty", "etcdserver: permission denied", "etcdserver: invalid auth token")
 UNCHECKED_BY_3_5 = (

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from harness.products import OLDER_ETCD, VERSIONS, EtcdVersion
 from tests.differential.steps import Step
-from tests.kit.products import OLDER_ETCD, VERSIONS, EtcdVersion
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ NOT_EQUAL = """
 MEMBERS = """
 ## Members
 
-The fuzzer sends only membership changes that fail. `tests/integration` tests the successful ones.
+The fuzzer sends only membership changes that fail. `tests/cluster` tests the successful ones.
 
 ### Adding a voter
 - etcd: It is a voter immediately. A single server stops writing until the second has started.

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import RpcFailed
+from harness.products import OLDER_ETCD, EtcdVersion
 from tests.differential.accepted import AcceptedDifference, Mismatch, find_accepted
 from tests.differential.methods import METHODS
 from tests.differential.reset import ResetFailed, reset_servers, root_token
@@ -16,8 +18,6 @@ from tests.differential.responses import differences, normalize_response
 from tests.differential.side import BLOCKING_CALLS, CallResult, ObservedState, Side
 from tests.differential.steps import Step, build_message
 from tests.differential.watches import FENCE, WatchStreams, wait_until
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.products import OLDER_ETCD, EtcdVersion
 
 SHORT_TTL_S = 30  # a lease with a shorter TTL may expire during a sequence
 SHORTEST_LIFE_S = 1.5

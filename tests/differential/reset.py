@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import RpcFailed
 from tests.differential.methods import METHODS, METHODS_BY_SERVICE
 from tests.differential.side import ObservedState, Side
 from tests.differential.watches import FENCE
-from tests.kit.etcd_client import RpcFailed
 
 T = TypeVar("T")
 

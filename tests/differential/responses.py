@@ -9,11 +9,11 @@ from typing import Any
 from google.protobuf.message import Message
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import RpcFailed
+from harness.products import OLDER_ETCD, EtcdVersion
 from tests.differential.side import CallResult, ObservedState
 from tests.differential.steps import Step
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.products import OLDER_ETCD, EtcdVersion
-from tests.kit.requests import Request, comparable
+from tests.kit.models.random_requests import Request, comparable
 
 SERVER_SPECIFIC_FIELDS = ("cluster_id", "member_id", "raft_term")
 # Server-specific fields, of which only the type is compared.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from types import TracebackType
 
+from harness.processes import Cluster
+from harness.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.differential.pair import ServerPair
 from tests.differential.side import Side
-from tests.kit.processes import Cluster
-from tests.kit.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 
 
 class Servers:

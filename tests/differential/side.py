@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from dqlite_py.pb import election_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import CHANNEL_OPTIONS, RpcFailed, to_rpc_failed
 from tests.differential.methods import METHODS
 from tests.differential.steps import Step, build_message
-from tests.kit.etcd_client import CHANNEL_OPTIONS, RpcFailed, to_rpc_failed
 
 TIMEOUT_S = 15.0
 BLOCKING_TIMEOUT_S = 0.4  # for calls that may block on another client

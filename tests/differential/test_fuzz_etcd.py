@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.products import NEWER_ETCD, OLDER_ETCD
 from tests.differential import cases
 from tests.differential.accepted import ACCEPTED
 from tests.differential.accepted_types import AcceptedDifference
@@ -20,7 +21,6 @@ from tests.differential.search import DifferenceSearch
 from tests.differential.servers import Servers
 from tests.differential.steps import Step
 from tests.differential.strategies import sequences
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process

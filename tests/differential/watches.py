@@ -16,10 +16,10 @@ from typing import Any
 import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import RpcFailed, to_rpc_failed
 from tests.differential.responses import to_plain
 from tests.differential.side import Side
 from tests.differential.steps import Step
-from tests.kit.etcd_client import RpcFailed, to_rpc_failed
 
 FENCE = b"~fence"
 FENCE_ID = 900_000  # watches the fence key from the start of the stream

@@ -19,8 +19,8 @@ from typing import Final
 
 import django
 
-from tests.kit.processes import Cluster
-from tests.kit.toolchains import cache
+from harness.processes import Cluster
+from harness.toolchains import cache
 
 # The remaining labels test forms, templates, HTTP and the like, or other databases.
 LABELS: Final = """

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machine, Machines
+from harness.processes import eventually
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import eventually
 from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process

@@ -19,8 +19,8 @@ from django.test.utils import CaptureQueriesContext  # noqa: E402
 
 from dqlite_py.client.transaction import ClientTransaction  # noqa: E402
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
-from tests.kit.fake_sql import FakeSql  # noqa: E402
-from tests.kit.processes import free_ports  # noqa: E402
+from harness.processes import free_ports  # noqa: E402
+from tests.kit.fakes.sql import FakeSql  # noqa: E402
 
 SHOP = {"ENGINE": "dqlite_py.django", "NAME": "shop"}
 

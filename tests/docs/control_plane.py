@@ -16,10 +16,10 @@ import time
 from pathlib import Path
 from typing import Any
 
+from harness.machines import Machine, Machines
+from harness.processes import eventually
+from harness.toolchains import conda_programs
 from tests.docs.pages import PageRunner, member_command
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import eventually
-from tests.kit.toolchains import conda_programs
 
 VERSION = "1.34.3"
 TIMEOUT_S = 600.0

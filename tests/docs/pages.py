@@ -28,9 +28,9 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY
-from tests.kit.products import READY_TEXT
+from harness.machines import Machine, Machines
+from harness.processes import REPOSITORY
+from harness.products import READY_TEXT
 from tests.kit.requirements import ETCD, NETWORK_NAMESPACES, program
 
 DOCS = REPOSITORY / "docs"

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from harness.machines import Machines
+from harness.processes import REPOSITORY, eventually
 from tests.docs.control_plane import ControlPlane, programs
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, CodeBlock, PageRunner, code_blocks
-from tests.kit.machines import Machines
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
 # The flags that k3s passes to kube-apiserver when its datastore is etcd.

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from tests.kit.processes import REPOSITORY
+from harness.processes import REPOSITORY
 from tests.kit.requirements import require_module, require_program, requires
 from tests.status.chromium import CHROMIUM, Chromium
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machines
+from harness.products import etcd_binary
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner, code_blocks
-from tests.kit.machines import Machines
-from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD, requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 

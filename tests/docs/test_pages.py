@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.config.sources import flag_names
+from harness.machines import Machines
+from harness.processes import REPOSITORY
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks
-from tests.kit.machines import Machines
-from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import not_applicable, require_program, requires
 
 MACHINES = 4
@@ -126,7 +126,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_no_link_is_broken() -> None:
-    folders = ("docs", "dqlite_py", "tests", "bench", "jepsen")
+    folders = ("docs", "dqlite_py", "tests", "bench", "jepsen", "harness")
     pages = [*REPOSITORY.glob("*.md")]
     pages += [page for folder in folders for page in (REPOSITORY / folder).rglob("*.md")]
     missing = []

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
+from harness.processes import REPOSITORY
 from tests.docs.pages import DOCS
-from tests.kit.processes import REPOSITORY
 
 FIRST_CELL = re.compile(r"^\| (.*?) \|", re.MULTILINE)
 DOCSTRING_OR_COMMENT = re.compile(r'^ *""".*?"""|^ *#[^\n]*', re.DOTALL | re.MULTILINE)

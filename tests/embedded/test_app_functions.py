@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from tests.kit.processes import addresses
-from tests.kit.products import TOKEN
+from harness.processes import addresses
+from harness.products import TOKEN
 
 pytestmark = pytest.mark.process
 

@@ -21,8 +21,8 @@ from sqlalchemy import create_engine, text
 import dqlite_py
 from dqlite_py.errors import DataDirInUse, DiskFailed, InvalidSetting, StartRefused
 from dqlite_py.server import server
-from tests.kit.ports import free_ports
-from tests.kit.processes import eventually
+from harness.ports import free_ports
+from harness.processes import eventually
 
 pytestmark = pytest.mark.process
 PORTS = free_ports()

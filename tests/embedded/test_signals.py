@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.kit.ports import free_ports
+from harness.ports import free_ports
 
 pytestmark = pytest.mark.process
 

@@ -22,7 +22,7 @@ from random import Random
 from tests.http.fuzz_client import client
 from tests.http.fuzz_frames import FrameGenerator, mutated, split
 from tests.http.fuzz_owner import FuzzServer, random_limits
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 HANG_S = 120.0
 MAX_FINDINGS = 20

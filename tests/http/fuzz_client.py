@@ -14,7 +14,7 @@ import h2.settings
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.fuzz_frames import REGULAR_FIELDS, split
 from tests.http.fuzz_owner import FuzzServer
-from tests.kit.raw_h2 import request_fields
+from tests.kit.clients.raw_h2 import request_fields
 
 MAX_OPEN_STREAMS = 20
 MAX_STEPS = 2_000  # the most steps until all responses must have arrived

@@ -6,7 +6,7 @@ from random import Random
 
 import hpack
 
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 REGULAR_FIELDS = (
     (b"te", b"trailers"),

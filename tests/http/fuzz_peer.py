@@ -6,8 +6,8 @@ from collections import defaultdict
 
 import hpack
 
-from tests.kit import raw_h2 as h2
-from tests.kit.raw_h2 import Frame
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.clients.raw_h2 import Frame
 
 FRAME_BYTES = 16_384
 FRAME_HEAD_BYTES = 9

@@ -18,9 +18,9 @@ from dqlite_py.http.h2_protocol import H2Config, H2Timeouts
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.loop.promise import Promise as Later
 from tests.http.call_recorder import CallRecorder
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import FakeTransport, settle
-from tests.kit.loop import run_virtual
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import FakeTransport, settle
+from tests.kit.simulation.loop import run_virtual
 
 LIMITS = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=10_000)
 LARGE_BUDGET_LIMITS = GrpcLimits(

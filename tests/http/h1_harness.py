@@ -9,8 +9,8 @@ from typing import Any
 from dqlite_py.http.h1 import Http1Protocol
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.web import WebHandler, WebRequest, WebResponse
-from tests.kit.fake_transport import FakeTransport, Reply, replies, settle
-from tests.kit.loop import run_virtual
+from tests.kit.fakes.transport import FakeTransport, Reply, replies, settle
+from tests.kit.simulation.loop import run_virtual
 
 LIMITS = Http1Limits(
     max_header_bytes=1000,

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import H2Limits
-from tests.kit import raw_h2 as h2
-from tests.kit.raw_h2 import Frame
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.clients.raw_h2 import Frame
 
 OK_HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK_TRAILERS = ((b"grpc-status", b"0"),)

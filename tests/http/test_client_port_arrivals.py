@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
 from tests.http.grpc_harness import LARGE_BUDGET_LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import replies, settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import replies, settle
 
 QUESTION = h2.message(b"?")
 FIRST = h2.PREFACE + WIDE_WINDOWS + h2.headers(1, h2.request_fields(b"/t.T/Unary"))

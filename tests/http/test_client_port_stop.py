@@ -31,8 +31,8 @@ from dqlite_py.http.h2_protocol import H2Config
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.call_recorder import CallRecorder
 from tests.http.grpc_harness import PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 LARGE = "/test.Test/Large"
 LARGE_BYTES = 1_000_000  # many times the client's window

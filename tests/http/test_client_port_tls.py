@@ -14,9 +14,9 @@ import uvloop
 
 from dqlite_py.http.client_port import FIRST_BYTES_TIMEOUT_S, ClientPort, ListenerConfig
 from dqlite_py.http.connections import ConnectionLimits, certificate_common_name
+from harness.pki import Authority
 from tests.http.test_client_port_stop import port
-from tests.kit import raw_h2 as h2
-from tests.kit.pki import Authority
+from tests.kit.clients import raw_h2 as h2
 
 TIMEOUT_S = 20.0
 HELLO_START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"

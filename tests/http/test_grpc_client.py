@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.http.grpc.client import MAX_UNARY_RESPONSE_BYTES, call_unary
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.h2.hpack import HeaderEncoder
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 METHOD = "/test.Echo/Say"
 

@@ -9,8 +9,8 @@ import pytest
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.grpc_harness import Echo, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 pytestmark = pytest.mark.usefixtures("unary_form")
 

@@ -7,8 +7,8 @@ from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.loop.promise import Promise
 from tests.http.grpc_harness import WIDE_WINDOWS, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 PATH = "/t.T/Echo"
 

@@ -20,8 +20,8 @@ from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcLimits, GrpcMethod, MethodKind
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.grpc_harness import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 pytestmark = pytest.mark.usefixtures("unary_form")
 

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.http.grpc.messages import MessageAssembler
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from tests.http.grpc_harness import LIMITS, CallResponse, Echo, PortHarness, serving
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 pytestmark = pytest.mark.usefixtures("unary_form")
 

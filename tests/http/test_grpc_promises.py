@@ -12,8 +12,8 @@ from dqlite_py.http.h2.sender import FrameSender
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.promise import Promise
 from tests.http.grpc_harness import PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 PATH = "/t.T/Later"
 QUESTION = h2.message(b"?")

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.h1_harness import Http1Harness, get, hello, serving
-from tests.kit.fake_transport import settle
+from tests.kit.fakes.transport import settle
 
 
 async def echo(request: WebRequest, response: WebResponse) -> None:

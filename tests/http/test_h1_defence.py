@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.h1_harness import LIMITS, Http1Harness, get, hello, serving
 from tests.http.test_h1_conversation import echo, measure
-from tests.kit.fake_transport import settle
+from tests.kit.fakes.transport import settle
 
 POST_CHUNKED = get("/", "transfer-encoding: chunked", method="POST")
 TOO_LONG = "a" * (LIMITS.max_header_bytes + 1)

@@ -8,7 +8,7 @@ from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.h2.connection import BDP_SAMPLE_BYTES
 from dqlite_py.http.h2_protocol import DEFERRED_PING_S
 from tests.http.grpc_harness import Echo, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 BDP = bytes.fromhex("02041010090e0707")  # as kube-apiserver sends it
 KEEPALIVE = bytes(8)

@@ -16,8 +16,8 @@ from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.loop.client_context import ClientState
 from tests.http.call_recorder import CallRecorder
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import FakeTransport
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import FakeTransport
 
 
 class Site:

@@ -7,7 +7,7 @@ import pytest
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.fuzz import KINDS, run_conversation
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 FOUND = (
     "frames:1:14",

@@ -9,7 +9,7 @@ import pytest
 from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHeadParser
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 PSEUDO = ((b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a/B"))
 

@@ -11,8 +11,8 @@ from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_protocol import SLICE_BYTES, THROTTLED_SLICE_BYTES
 from tests.http.grpc_harness import Echo, PortHarness, PortTransport, serving
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 LIMITS = H2Limits()
 MANY = 9_999  # just below the limit of concurrent streams

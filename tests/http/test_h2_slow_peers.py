@@ -23,8 +23,8 @@ from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.call_recorder import CallRecorder
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import FakeTransport, settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import FakeTransport, settle
 
 TLS_HIGH_BYTES = 512 * 1024  # asyncio's default write buffer limit with TLS
 TIMES = H2Timeouts()

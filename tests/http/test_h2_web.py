@@ -12,8 +12,8 @@ from dqlite_py.http.h2_protocol import H2Timeouts
 from dqlite_py.http.h2_web import DISCARD_BODY_TIMEOUT_S
 from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE
 from tests.http.grpc_harness import LARGE_BUDGET_LIMITS, CallResponse, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 SHUT = h2.settings((h2.INITIAL_WINDOW_SIZE, 0))
 BODY_BYTES = 1_000

@@ -12,7 +12,7 @@ from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, Sen
 from dqlite_py.http.scheduler import MAX_HANDLERS_PER_ITERATION, HandlerPacer
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from tests.http.grpc_harness import H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 CROWD = 20 * MAX_HANDLERS_PER_ITERATION
 

@@ -15,8 +15,8 @@ from dqlite_py.http.h2_protocol import H2Config, H2Protocol
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyReadError, WebRequest, WebResponse
 from tests.http.call_recorder import CallRecorder
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import FakeTransport, settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import FakeTransport, settle
 
 SIZE_BYTES = 10_000
 PATH = "/test.Test/Ask"

@@ -10,8 +10,8 @@ import pytest
 from dqlite_py.http.grpc.call import MAX_EAGERLY_STARTED_STREAMS
 from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
 from tests.http.grpc_harness import CallResponse, H2Peer, PortHarness, serving
-from tests.kit import raw_h2 as h2
-from tests.kit.fake_transport import settle
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.fakes.transport import settle
 
 PATH = "/t.T/Listen"
 GRACE_S = 50.0  # far longer than needed if the server sees that nothing is pending

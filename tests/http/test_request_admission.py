@@ -22,7 +22,7 @@ from dqlite_py.http.h2.settings import SMALL_WINDOW_BYTES, H2Limits
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.loop.client_context import hold_request_memory
 from tests.http.grpc_harness import PortHarness, serving
-from tests.kit import raw_h2
+from tests.kit.clients import raw_h2
 
 BUDGET_BYTES = 4_000_000
 LARGE_BYTES = 300_000

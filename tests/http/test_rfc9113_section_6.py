@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 
 def opened() -> H2Harness:

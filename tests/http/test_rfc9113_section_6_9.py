@@ -6,7 +6,7 @@ import pytest
 
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.h2_harness import H2Harness
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 
 def requested(*stream_ids: int, window: int | None = None) -> H2Harness:

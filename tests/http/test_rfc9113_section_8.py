@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.http.h2_harness import OK_HEAD, OK_TRAILERS, H2Harness
-from tests.kit import raw_h2 as h2
+from tests.kit.clients import raw_h2 as h2
 
 PSEUDO = dict(h2.REQUEST[:4])
 REGULAR = h2.REQUEST[4:]

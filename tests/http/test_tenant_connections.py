@@ -10,8 +10,8 @@ from dqlite_py.http.connections import CloseReason, ConnectionLimits, Connection
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from tests.http.test_h2_fairness import Site, acks
-from tests.kit import raw_h2 as h2
-from tests.kit.loop import run_virtual
+from tests.kit.clients import raw_h2 as h2
+from tests.kit.simulation.loop import run_virtual
 
 
 class Busy:

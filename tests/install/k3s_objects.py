@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from harness.processes import eventually
 from tests.install.k3s_servers import call
 from tests.install.roots import SystemdMachine
-from tests.kit.processes import eventually
 from tests.kubernetes.api_client import ApiError
 
 NAMESPACE = "/api/v1/namespaces/default"

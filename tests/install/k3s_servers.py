@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from harness.processes import eventually
+from harness.toolchains import go_program
 from tests.install.roots import UNITS, SystemdMachine
-from tests.kit.processes import eventually
-from tests.kit.toolchains import go_program
 from tests.kubernetes.api_client import JSON, MERGE, ApiError
 
 CONFIG = "/etc/rancher/k3s/config.yaml"

@@ -19,11 +19,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from harness.machines import Machine, Machines
+from harness.processes import REPOSITORY, eventually
+from harness.toolchains import NotBuilt, cache
 from tests.install import cgroups
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, Requirement, program
-from tests.kit.toolchains import NotBuilt, cache
 
 HERE = Path(__file__).parent
 UNITS = "etc/systemd/system"

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.nodes import released
-from jepsen.nodes.released import SECOND
+from harness import released
+from harness.processes import REPOSITORY, eventually
+from harness.products import etcd_binary
+from harness.released import SECOND
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
-from tests.kit.processes import REPOSITORY, eventually
-from tests.kit.products import etcd_binary
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(900)]

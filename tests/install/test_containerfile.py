@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.processes import REPOSITORY, eventually
 from tests.install.roots import PYTHON, SYSTEMD_MACHINES, SystemdMachine, roots, wheel_of_checkout, wheels
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
 START_TIMEOUT_S = 120.0

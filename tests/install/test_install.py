@@ -17,11 +17,11 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.cli.service_unit import parse_exec_start
+from harness.processes import REPOSITORY, ServerProcess
+from harness.products import Address
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, build_tools, roots, wheel_of_checkout
 from tests.install.test_k3s_page import members, type_block
-from tests.kit.processes import REPOSITORY, ServerProcess
-from tests.kit.products import Address
 from tests.kit.requirements import require_program, requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 

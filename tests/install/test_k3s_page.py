@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
+from harness.processes import eventually
+from harness.toolchains import go_program
 from tests.docs.pages import DOCS, CodeBlock, code_blocks
 from tests.install.k3s_servers import CONFIG, K3S_DATA, K3S_TAGS
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
-from tests.kit.processes import eventually
 from tests.kit.requirements import requires
-from tests.kit.toolchains import go_program
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow

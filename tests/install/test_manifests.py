@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from dqlite_py.cli.main import main
+from harness.machines import Machine, Machines
+from harness.processes import REPOSITORY, eventually
 from tests.docs.pages import PAGE_REQUIREMENTS
 from tests.docs.test_kubernetes_page import create_certificates
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
 DEPLOY = REPOSITORY / "deploy"

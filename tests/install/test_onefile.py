@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machine, Machines
+from harness.processes import REPOSITORY
 from tests.install.roots import SYSTEMD_MACHINES, roots
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import NETWORK_NAMESPACES, Requirement, require_program, requires
 
 PROGRAMS = ["cat", "grep", "gzip", "ls", "mkdir", "mv", "rm", "sh", "sync", "tail", "tar"]

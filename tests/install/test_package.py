@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.version import PRODUCT_VERSION
+from harness.ports import free_ports
+from harness.processes import REPOSITORY, Cluster
+from harness.products import EarlierDqlite
 from tests.install.roots import INSTALL_TIMEOUT_S, build_environment, build_tools, wheel_of_checkout
-from tests.kit.ports import free_ports
-from tests.kit.processes import REPOSITORY, Cluster
-from tests.kit.products import EarlierDqlite
 from tests.kit.requirements import requires, unavailable
 
 # A program that embeds a member, which joins the cluster.

@@ -13,8 +13,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.pin_requirements import PINS, groups
+from harness.processes import REPOSITORY
 from tests.install.roots import SYSTEMD_MACHINES, booted, wheel_of_checkout, wheels
-from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import requires
 
 PIN = re.compile(r"([\w-]+)==(\S+)(?: ;[^\\\n]+)?(?: *\\\n +--hash=sha256:[0-9a-f]{64})+\n")

@@ -19,7 +19,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.version import PRODUCT_VERSION
-from jepsen.nodes import released
+from harness import released
+from harness.processes import REPOSITORY, eventually
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_objects import (
     KINDS,
@@ -36,7 +37,6 @@ from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
 from tests.install.test_k3s_page import HEALTH, PAGE, find_leader, install_datastore, members, type_block
 from tests.install.test_recovery_pages import SNAPSHOT, follow
 from tests.install.test_service_recovery import assert_cluster_recovered
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import program
 from tests.kubernetes.api_client import ApiError
 

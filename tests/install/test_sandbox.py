@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
+from harness.processes import eventually
 from tests.install.roots import INSTALL, UNITS, SystemdMachine
-from tests.kit.processes import eventually
 
 pytestmark = pytest.mark.process
 

@@ -11,9 +11,9 @@ from random import Random
 
 import pytest
 
+from harness.processes import eventually
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.install.test_sandbox import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
-from tests.kit.processes import eventually
 from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process

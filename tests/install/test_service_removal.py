@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.processes import eventually
 from tests.install.roots import SYSTEMD_MACHINES, booted
 from tests.install.test_service_recovery import DATA, TOKEN, assert_cluster_recovered, insert, rows
-from tests.kit.processes import eventually
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import under_test
+from harness.processes import Cluster, ServerProcess
+from harness.products import under_test
 
 
 @pytest.fixture(scope="package")

@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from harness.processes import REPOSITORY, run
+from harness.toolchains import go_program, node_folder
 from tests.interop.scenarios import MESSAGE_LIMIT_BYTES, READ_BACK_BYTES, RepeatCounts, expected
-from tests.kit.processes import REPOSITORY, run
-from tests.kit.toolchains import go_program, node_folder
 
 TIMEOUT_S = 300.0
 

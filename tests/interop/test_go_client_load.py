@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from tests.kit.memory import peak_bytes
-from tests.kit.processes import Cluster
-from tests.kit.products import NEWER_ETCD, Dqlite, Etcd, Options, Product, etcd_binary
-from tests.kit.toolchains import go_program
+from harness.memory import peak_bytes
+from harness.processes import Cluster
+from harness.products import NEWER_ETCD, Dqlite, Etcd, Options, Product, etcd_binary
+from harness.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 

@@ -10,10 +10,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.kit.pki import Authority
-from tests.kit.processes import ServerProcess, run
-from tests.kit.tls_servers import tls_server
-from tests.kit.toolchains import go_program
+from harness.pki import Authority
+from harness.processes import ServerProcess, run
+from harness.tls_servers import tls_server
+from harness.toolchains import go_program
 
 pytestmark = pytest.mark.process
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from harness.processes import ServerProcess
 from tests.interop.programs import PROGRAMS, Expectations, run_program
 from tests.interop.scenarios import LONG, QUICK, RepeatCounts
-from tests.kit.processes import ServerProcess
 
 pytestmark = pytest.mark.process
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.pki import Authority
-from tests.kit.processes import ServerProcess, run
+from harness.pki import Authority
+from harness.processes import ServerProcess, run
+from harness.tls_servers import tls_server
 from tests.kit.requirements import program
-from tests.kit.tls_servers import tls_server
 
 pytestmark = [pytest.mark.process, pytest.mark.requires(program("curl", "curl"))]
 

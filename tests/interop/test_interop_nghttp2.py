@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import ServerProcess, run
+from harness.processes import ServerProcess, run
 from tests.kit.requirements import require_program
 
 pytestmark = pytest.mark.process

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.kit.processes import Cluster
-from tests.kit.products import under_test
-from tests.kit.toolchains import go_program
+from harness.processes import Cluster
+from harness.products import under_test
+from harness.toolchains import go_program
 
 pytestmark = pytest.mark.process
 

@@ -11,11 +11,11 @@ import pytest
 
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import EtcdClient
+from harness.pki import Authority, KeyPair
+from harness.products import under_test
+from harness.tls_servers import credentials, secure_cluster, tls_server
 from tests.interop.third_party import ALLOWED_PREFIX, LIBRARIES, PASSWORD, USER, Seen, run_library
-from tests.kit.etcd_client import EtcdClient
-from tests.kit.pki import Authority, KeyPair
-from tests.kit.products import under_test
-from tests.kit.tls_servers import credentials, secure_cluster, tls_server
 
 pytestmark = pytest.mark.process
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.kit.processes import REPOSITORY, run
-from tests.kit.toolchains import go_program, npm_packages, python_packages
+from harness.processes import REPOSITORY, run
+from harness.toolchains import go_program, npm_packages, python_packages
 
 TIMEOUT_S = 240.0
 

@@ -12,8 +12,8 @@ from typing import IO
 
 import pytest
 
+from harness.preload import compile_library
 from jepsen.nodes.clock import SOURCE, WallClock
-from jepsen.nodes.preload import compile_library
 
 READER = """
 import sys, time, datetime, threading

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.preload import compile_library
 from jepsen.nodes.lossy_disk import SOURCE, LossyDisk
-from jepsen.nodes.preload import compile_library
 
 WRITER = """
 import os, signal, sys

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from jepsen.nodes import released
+from harness import released
 from jepsen.noisy import sandbox
 from jepsen.noisy.phases import PHASES, QUIET
 from jepsen.run import OUTCOME_FILE, REPOSITORY

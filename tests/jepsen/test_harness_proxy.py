@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.net.proxy import PeerProxy
-from tests.kit.processes import eventually
+from harness.processes import eventually
+from harness.proxy import PeerProxy
 
 TIMEOUT_S = 10.0
 SYN_SENT = "02"

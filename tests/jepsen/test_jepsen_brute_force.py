@@ -13,7 +13,7 @@ from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.whole_store import check_store
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair_events
-from tests.kit.jepsen_world import FaultRates, ReferenceStore, simulate, whole_store
+from tests.jepsen.world import FaultRates, ReferenceStore, simulate, whole_store
 
 HISTORIES = 400
 

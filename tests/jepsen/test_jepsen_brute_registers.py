@@ -10,7 +10,7 @@ from typing import Any
 
 from jepsen.checkers.read_write import check_read_write
 from jepsen.history import INFO, OK, Event, Operation, pair_events
-from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
+from tests.jepsen.world import FaultRates, SimRequest, SimResult, simulate
 
 HISTORIES = 1_000
 Micro = list[list[Any]]

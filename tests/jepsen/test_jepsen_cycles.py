@@ -12,7 +12,7 @@ from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.read_write import check_read_write
 from jepsen.checkers.result import Result
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
-from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
+from tests.jepsen.world import FaultRates, SimRequest, SimResult, simulate
 
 Micro = list[list[Any]]
 

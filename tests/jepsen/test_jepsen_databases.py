@@ -10,7 +10,7 @@ import pytest
 
 from jepsen.checkers.databases import check_databases
 from jepsen.history import FAIL, INFO, OK, pair_events
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 Step = tuple[str, Any, Any] | tuple[str, Any, Any, str]  # f, request, result, and type if not ok
 SMALL = 50_000

@@ -8,7 +8,7 @@ import pytest
 
 from jepsen.checkers.feed import check_feed
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 A, B, C = (["a", 1], ["b", 2]), (["a", 3],), (["b", 4],)
 

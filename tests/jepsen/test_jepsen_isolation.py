@@ -10,7 +10,7 @@ from jepsen.checkers.atomicity import check_atomicity
 from jepsen.checkers.isolation import group_transactions
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 
 class Programs:

@@ -10,7 +10,7 @@ import pytest
 from jepsen.checkers.linearizable import check_membership, check_partitions, check_registers
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair_events
 from jepsen.model.members import MembershipModel
-from tests.kit.jepsen_world import FaultRates, registers, simulate
+from tests.jepsen.world import FaultRates, registers, simulate
 
 Line = tuple[Any, ...]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.checkers.locks import check_locks
 from jepsen.history import INFO
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 LEASE = 9
 

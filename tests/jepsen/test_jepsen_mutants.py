@@ -27,7 +27,7 @@ from jepsen.checkers.watches import check_watches
 from jepsen.checkers.whole_store import check_store
 from jepsen.history import Event, Operation, pair_events
 from jepsen.workloads.driver_large import SMALL_ROWS
-from tests.kit.jepsen_mutations import (
+from tests.jepsen.mutations import (
     Mutation,
     dropped_response,
     inverted_authorization,

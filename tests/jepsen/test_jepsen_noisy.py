@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from harness.ledger import ResourceLedger
 from jepsen.history import FAIL, OK, HistoryWriter, pair_events
-from jepsen.nodes.ledger import ResourceLedger
 from jepsen.noisy import memory, phases
 from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
 from jepsen.noisy.pressure import missing_pressure

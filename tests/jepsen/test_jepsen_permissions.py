@@ -8,7 +8,7 @@ import pytest
 
 from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NO_LOGIN, check_permissions
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 
 def kinds(log: HistoryBuilder) -> set[str]:

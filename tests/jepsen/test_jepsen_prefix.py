@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.checkers.prefix import check_prefix
 from jepsen.history import FAIL, INFO, NEMESIS, OK, Event
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 
 class Stores(HistoryBuilder):

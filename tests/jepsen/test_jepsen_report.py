@@ -13,7 +13,7 @@ from jepsen.history import INFO, NEMESIS, OK, Event, pair_events
 from jepsen.report import page, plots
 from jepsen.report.page import write_report
 from jepsen.report.stats import fault_stats, latencies_ms, quantile_of
-from tests.kit.jepsen_world import FaultRates, registers, renumber, simulate
+from tests.jepsen.world import FaultRates, registers, renumber, simulate
 from tests.kit.requirements import require_module
 
 SECOND_NS = 1_000_000_000

@@ -9,7 +9,7 @@ import pytest
 from jepsen.checkers.result import Result
 from jepsen.checkers.resumed_feeds import check_resumed_feeds
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 # Transaction 1 has a row in each table. Transactions 2 and 3 have one in table a.
 A1, B1, A2, A3 = [1, "a", 0], [1, "b", 1], [2, "a", 0], [3, "a", 0]

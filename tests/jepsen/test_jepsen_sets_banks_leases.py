@@ -13,8 +13,8 @@ from jepsen.checkers.bank import check_bank
 from jepsen.checkers.leases import check_leases
 from jepsen.checkers.set_full import check_sets
 from jepsen.history import FAIL, INFO, OK, pair_events
-from tests.kit.jepsen_log import HistoryBuilder
-from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
+from tests.jepsen.history_builder import HistoryBuilder
+from tests.jepsen.world import FaultRates, SimRequest, SimResult, simulate
 
 
 def sets(*lines: tuple[Any, ...]) -> set[str]:

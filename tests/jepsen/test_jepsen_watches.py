@@ -9,8 +9,8 @@ import pytest
 
 from jepsen.checkers.watches import check_watches
 from jepsen.history import INFO, INVOKE, OK, Event, pair_events
-from tests.kit.jepsen_log import HistoryBuilder
-from tests.kit.jepsen_world import FaultRates, ReferenceStore, renumber, simulate, whole_store
+from tests.jepsen.history_builder import HistoryBuilder
+from tests.jepsen.world import FaultRates, ReferenceStore, renumber, simulate, whole_store
 
 Response = dict[str, Any]
 

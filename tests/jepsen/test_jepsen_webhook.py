@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.webhook import check_webhook
-from tests.kit.jepsen_log import HistoryBuilder
+from tests.jepsen.history_builder import HistoryBuilder
 
 
 def request(previous: str | None, sequences: str, content: int = 0, *, is_signed: bool = True) -> dict[str, Any]:

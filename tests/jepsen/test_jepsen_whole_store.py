@@ -12,7 +12,7 @@ import pytest
 
 from jepsen.checkers.whole_store import MAX_NARROW_DELAY_REVISIONS, check_store
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events, parse_history
-from tests.kit.jepsen_world import FaultRates, renumber, simulate, whole_store
+from tests.jepsen.world import FaultRates, renumber, simulate, whole_store
 
 
 def world(seed: int, count: int = 400, **weather: float) -> list[Event]:

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
-from tests.kit.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 PATH = "/db/one.sums"
 COPY = f"{PATH}-copy"

@@ -28,7 +28,7 @@ from dqlite_py.journal.segment import (
 )
 from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
-from tests.kit.disk import SimulatedDisk
+from tests.kit.simulation.disk import SimulatedDisk
 
 LOG = "/log"
 START = LogManifest(1, 0, 0, ConfState((1,)))

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.log_model import ModeledLog, random_step
+from tests.kit.models.log_model import ModeledLog, random_step
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 
 def script(log: ModeledLog) -> None:

@@ -14,8 +14,8 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.recovery import require_torn_tail
 from dqlite_py.journal.segment import BATCH_MAGIC, FIRST_BATCH_OFFSET, SegmentHeader, checksum_seed, encode_batch
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
-from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
-from tests.kit.log_model import read_all
+from tests.kit.models.log_model import read_all
+from tests.kit.simulation.disk import SECTOR_BYTES, SimulatedDisk
 
 LOG = "/log"
 START = LogManifest(1, 0, 0, ConfState((1,)))

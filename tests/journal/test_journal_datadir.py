@@ -16,7 +16,7 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import _document_checksum, load_checksummed, store_checksummed
 from dqlite_py.raft import ConfState
 from dqlite_py.system.disk import OsDisk
-from tests.kit.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 IDENTITY = MemberIdentity(0xFFFF_0000_1234_5678, 0x8E9E05C52164694D, "alpha")
 

@@ -10,8 +10,8 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, Fatal
 from dqlite_py.journal import RaftStorage, manifest
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.log_model import DIRECTORY, LOG, SMALL, ExpectedLog, ModeledLog, payload, read_all
+from tests.kit.models.log_model import DIRECTORY, LOG, SMALL, ExpectedLog, ModeledLog, payload, read_all
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 MASKS = (0x01, 0x80, 0xFF)
 EVERYTHING = pytest.param(1, marks=pytest.mark.long, id="every-byte")

@@ -12,8 +12,8 @@ from dqlite_py.errors import DiskFailed, DiskFull
 from dqlite_py.journal import AppendBatch, RaftStorage, manifest
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.raft import Entry, EntryKind, HardState
-from tests.kit.disk import PowerCut, SimulatedDisk, no_space
-from tests.kit.log_model import DIRECTORY, LOG, START, ModeledLog, random_step, read_all
+from tests.kit.models.log_model import DIRECTORY, LOG, START, ModeledLog, random_step, read_all
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk, no_space
 
 _READING = ("pread", "read", "exists", "listdir", "size")
 _BALLAST_BYTES = 64 << 10

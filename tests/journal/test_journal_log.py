@@ -13,8 +13,8 @@ from dqlite_py.journal.raft_storage import EntryCache
 from dqlite_py.journal.segment import EntryLocation, EntryLocationTable
 from dqlite_py.raft import NO_LIMIT, ConfState, Entry, EntryKind, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
-from tests.kit.disk import SimulatedDisk
-from tests.kit.log_model import SMALL, START, read_all
+from tests.kit.models.log_model import SMALL, START, read_all
+from tests.kit.simulation.disk import SimulatedDisk
 
 LOG = "/log"
 

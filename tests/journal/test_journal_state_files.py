@@ -15,7 +15,7 @@ from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import _document_checksum
 from dqlite_py.raft import ConfState
-from tests.kit.disk import SimulatedDisk
+from tests.kit.simulation.disk import SimulatedDisk
 
 START = LogManifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue")
 

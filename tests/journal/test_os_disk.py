@@ -11,7 +11,7 @@ from dqlite_py.journal import AppendBatch, LogManifest, RaftStorage
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk, OsFile
-from tests.kit.log_model import SMALL, START, read_all
+from tests.kit.models.log_model import SMALL, START, read_all
 
 
 def test_a_log_survives_restarts_rolls_and_compaction(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
-from tests.kit.sim_scenarios import LoseAllUnsynced
+from tests.kit.simulation.disk import SECTOR_BYTES, SimulatedDisk
+from tests.kit.simulation.scenarios import LoseAllUnsynced
 
 CONTENT = b"abcdefgh" * (3 * SECTOR_BYTES // 8)
 PATH = "/d/file"

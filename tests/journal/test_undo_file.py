@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.undo_file import UndoFile
-from tests.kit.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 PAGE = 512
 PATH = "/data/one.undo"

@@ -1,1 +1,1 @@
-"""The shared building blocks of the tests: simulators, fakes, clients and cluster harnesses."""
+"""The building blocks that several test directories share, and the pytest plugins."""

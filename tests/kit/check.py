@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from dqlite_py.pb import admin_pb2 as admin
-from tests.kit.etcd_client import EtcdClient
-from tests.kit.processes import Cluster, eventually
+from harness.etcd_client import EtcdClient
+from harness.processes import Cluster, eventually
 
 CHECK_PATH = "/dqlite.v1.Admin/Check"
 CHECK_TIMEOUT_S = 30.0

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.kit import starter
+from harness import starter
 
 with suppress(ImportError):  # its first loop opens a signal pipe that stays open
     import uvloop
@@ -24,7 +24,7 @@ with suppress(ImportError):  # its first loop opens a signal pipe that stays ope
 
 OPEN_FILES = Path("/proc/self/fd")
 CLOSING_S = 10.0  # a server notices a little later that its client has gone
-EXEMPT_PATHS = ("tests/client/",)
+EXEMPT_PATHS = ("tests/client/test_",)
 SHARED: set[tuple[str, str]] = set()
 
 

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from functools import cache
 
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from tests.kit.products import Address, Dqlite, Options
+from harness.products import Address, Dqlite, Options
+from harness.toolchains import python_packages
 from tests.kit.requirements import requires, unavailable
-from tests.kit.toolchains import python_packages
 
 
 @cache

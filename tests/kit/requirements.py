@@ -28,12 +28,12 @@ from typing import Final, NoReturn
 
 import pytest
 
-from jepsen.nodes.preload import NoCompiler
-from jepsen.nodes.released import NotInClone
-from tests.kit.machines import why_namespaces_unavailable
-from tests.kit.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unavailable
-from tests.kit.slow_links import why_no_slow_links
-from tests.kit.toolchains import NotBuilt
+from harness.machines import why_namespaces_unavailable
+from harness.preload import NoCompiler
+from harness.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unavailable
+from harness.released import NotInClone
+from harness.slow_links import why_no_slow_links
+from harness.toolchains import NotBuilt
 
 _SKIP_REASON: Final = re.compile(r"Skipped: requires (\S+): (.*)", re.DOTALL)
 

@@ -18,10 +18,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from jepsen.nodes import released
-from tests.kit.pki import Authority
-from tests.kit.products import EarlierDqlite
-from tests.kit.toolchains import NotBuilt
+from harness import released
+from harness.pki import Authority
+from harness.products import EarlierDqlite
+from harness.toolchains import NotBuilt
 from tests.kubernetes.apiserver_stats import EARLY, Latency
 from tests.kubernetes.datastore import Datastore, dqlite_datastore, etcd_datastore, newest_etcd
 from tests.kubernetes.local_control_plane import ControlPlane

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.pki import Authority
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import (
+from harness.mixed_versions import runs_as
+from harness.pki import Authority
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import (
     NEWER_ETCD,
     OLDER_ETCD,
     Address,
@@ -20,9 +21,8 @@ from tests.kit.products import (
     etcd_binary,
     why_etcd_unavailable,
 )
-from tests.kit.released import runs_as
-from tests.kit.tls_servers import client_flags, credentials, peer_flags, under_https
-from tests.kit.toolchains import NotBuilt
+from harness.tls_servers import client_flags, credentials, peer_flags, under_https
+from harness.toolchains import NotBuilt
 
 STOP_TIMEOUT_S = 60.0
 REJOIN_TIMEOUT_S = 60.0

@@ -20,9 +20,9 @@ from types import TracebackType
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from tests.kit.pki import Authority
-from tests.kit.ports import free_ports
-from tests.kit.processes import REPOSITORY, WaitTimeout, eventually
+from harness.pki import Authority
+from harness.ports import free_ports
+from harness.processes import REPOSITORY, WaitTimeout, eventually
 from tests.kubernetes.api_client import ApiClient, ApiError
 from tests.kubernetes.apiserver_stats import DatastoreCallStats, count_error_kinds, count_stale_reads
 from tests.kubernetes.programs import Programs

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.toolchains import NotBuilt, built
 from tests.docs import control_plane
-from tests.kit.toolchains import NotBuilt, built
 
 VERSION = "1.37.3"
 REQUIREMENT = "go:control_plane"

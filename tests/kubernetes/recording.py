@@ -21,10 +21,10 @@ import grpc
 import grpc.aio
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import CHANNEL_OPTIONS
-from tests.kit.pki import Authority
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, ServerProcess
+from harness.etcd_client import CHANNEL_OPTIONS
+from harness.pki import Authority
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess
 from tests.kubernetes.__main__ import say
 from tests.kubernetes.api_client import MERGE
 from tests.kubernetes.datastore import etcd_datastore, newest_etcd

@@ -19,7 +19,7 @@ from google.protobuf import text_format
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import CHANNEL_OPTIONS, Stream, to_rpc_failed
+from harness.etcd_client import CHANNEL_OPTIONS, Stream, to_rpc_failed
 
 FILE = Path(__file__).parent / "calls.jsonl"
 TIMEOUT_S = 60.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kit.processes import Cluster
-from tests.kit.products import under_test
+from harness.processes import Cluster
+from harness.products import under_test
 from tests.kubernetes.replay import Replayer, read_recorded_calls
 
 

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.kit.processes import eventually
+from harness.processes import eventually
 from tests.kubernetes.api_client import APPLY, JSON, MERGE, ApiClient, ApiError
 from tests.kubernetes.datastore import Datastore
 from tests.kubernetes.local_control_plane import EVENT_TTL_S, ControlPlane

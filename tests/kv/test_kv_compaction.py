@@ -26,8 +26,8 @@ from dqlite_py.kv.compactor import (
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.range_pins import PIN_TTL_S, RevisionPin
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_delete, op_put
+from tests.kit.simulation.loop import run_virtual
 
 
 @pytest.fixture

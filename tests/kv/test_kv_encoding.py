@@ -14,7 +14,7 @@ from dqlite_py.kv.range_encoding import EncodedRangeResponse, encode_key_value
 from dqlite_py.kv.store import KeyRow
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
 
 NUMBERS = [1, 127, 128, 16_383, 16_384, (1 << 21) - 1, 1 << 21, 1 << 41]
 SIZES = [127, 128, 4_095, 4_096, 16_384]

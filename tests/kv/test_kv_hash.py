@@ -18,8 +18,8 @@ from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Member
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_delete, op_put
+from tests.kit.simulation.loop import run_virtual
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from dqlite_py import errors
 from dqlite_py.kv import commands, deleted_values, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put, op_range, op_txn
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_delete, op_put, op_range, op_txn
 
 
 def filled(seed: int) -> SingleEtcd:

@@ -13,15 +13,15 @@ import pytest
 
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import RpcFailed
-from jepsen.nodes.released import THIRD
+from harness.client import RpcFailed
+from harness.memory import peak_bytes, reset_peak
+from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
+from harness.processes import Cluster, ServerProcess
+from harness.products import Options
+from harness.released import THIRD
 from tests.backup.archives import manifest_of, rewind_to, wait_recoverable
 from tests.backup.test_disasters import snapshot
-from tests.kit.memory import peak_bytes, reset_peak
-from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Options
-from tests.kit.released import CURRENT_SERVER, released_server, runs_as
-from tests.kit.single_etcd import op_delete, op_put
+from tests.kit.fakes.single_etcd import op_delete, op_put
 
 pytestmark = pytest.mark.process
 

@@ -11,7 +11,7 @@ from dqlite_py.kv import store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind, touches_few_rows
 from dqlite_py.kv.store import UNBOUNDED_ID, KeyRow, LatestRowCache
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
 
 KEYS = [b"a", b"b", b"c", b"d"]
 

@@ -12,8 +12,8 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
+from tests.kit.simulation.loop import run_virtual
 
 
 class MaintainedStore(SingleEtcd):

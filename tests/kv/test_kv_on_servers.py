@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster, eventually
+from harness.processes import Cluster, eventually
 
 pytestmark = pytest.mark.process
 

@@ -14,7 +14,7 @@ from dqlite_py.kv.commands import (
     has_multiple_operations,
 )
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
 
 
 def test_operations_of_a_batch_are_summed() -> None:

@@ -14,7 +14,7 @@ from dqlite_py.kv.committed_reader import MAX_READS_PER_BATCH
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
 
 
 class TransactionCounter:

@@ -12,7 +12,7 @@ from dqlite_py import errors
 from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
 from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import SingleEtcd, op_delete, op_put, op_range, op_txn
+from tests.kit.fakes.single_etcd import SingleEtcd, op_delete, op_put, op_range, op_txn
 
 MEMBER = 0xA1
 OWN_ALARM = frozenset({(MEMBER, int(rpc.NOSPACE))})

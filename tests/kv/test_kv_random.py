@@ -15,9 +15,9 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_model import EtcdModel
-from tests.kit.requests import Request, RequestSource, comparable
-from tests.kit.single_replica import SingleReplica
+from tests.kit.fakes.single_replica import SingleReplica
+from tests.kit.models.etcd_model import EtcdModel
+from tests.kit.models.random_requests import Request, RequestSource, comparable
 
 REQUESTS = 600
 

@@ -14,7 +14,7 @@ from dqlite_py.kv import count_cache, range_encoding, ranges, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.range_encoding import EncodedRangeResponse, LazyRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import ALL, SingleEtcd, kv
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, kv
 
 Range = rpc.RangeRequest
 

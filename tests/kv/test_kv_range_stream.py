@@ -15,7 +15,7 @@ from dqlite_py.kv.range_pins import RevisionPin
 from dqlite_py.kv.ranges import EncodedRangeRows, RangeBatchSize, RangeCursor
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import ALL, SingleEtcd
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd
 
 SMALL, LARGE = 300, 40
 FIRST = {"key": b"0000", "range_end": b"%04d" % SMALL}

@@ -6,7 +6,7 @@ import pytest
 
 from dqlite_py.kv import store
 from dqlite_py.kv.machine import EtcdStateMachine
-from tests.kit.single_replica import SingleReplica
+from tests.kit.fakes.single_replica import SingleReplica
 
 
 def plan(statement: str) -> str:

@@ -11,8 +11,8 @@ from dqlite_py import errors
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits, UsagePeak
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import SingleEtcd
+from tests.kit.fakes.single_etcd import SingleEtcd
+from tests.kit.simulation.loop import run_virtual
 
 LIMITS = ShrinkLimits(sample_interval_s=60.0, min_gain_bytes=1 << 20)
 WINDOW_S = LIMITS.min_window_s

@@ -17,7 +17,7 @@ from dqlite_py.kv.committed_reader import CommittedReader, CompactedDuringRead
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import ALL, op_delete, op_put
+from tests.kit.fakes.single_etcd import ALL, op_delete, op_put
 
 BATCHES = 200
 DEPTH = 2  # batches whose rows are readable before they count as committed

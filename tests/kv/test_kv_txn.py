@@ -9,7 +9,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.kv.commands import KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.single_etcd import ALL, SingleEtcd, kv, op_delete, op_put, op_range, op_txn
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, kv, op_delete, op_put, op_range, op_txn
 
 Compare = rpc.Compare
 

@@ -14,8 +14,8 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.history import HistoryReader
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import ALL, SingleEtcd, op_put
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_put
+from tests.kit.simulation.loop import run_virtual
 
 
 def put(key: bytes, **fields: Any) -> KvCommand:

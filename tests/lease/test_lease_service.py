@@ -14,8 +14,8 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.loop import run_virtual
-from tests.kit.single_replica import SingleReplica
+from tests.kit.fakes.single_replica import SingleReplica
+from tests.kit.simulation.loop import run_virtual
 
 
 class LeaseFixture:

@@ -16,7 +16,7 @@ from dqlite_py.lease.renewals import (
     decode_int64s,
     encode_int64s,
 )
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 ROUND_S = 1.0
 

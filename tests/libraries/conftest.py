@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
+from harness.processes import Cluster
 from tests.kit import dialects
-from tests.kit.processes import Cluster
 
 STEPS_BETWEEN = 10  # so that the leader is not killed while a program is still starting
 

@@ -16,7 +16,7 @@ from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_MISSED
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 
-from tests.kit.processes import eventually
+from harness.processes import eventually
 
 pytestmark = pytest.mark.process
 RUNG: Counter[str] = Counter()

@@ -16,7 +16,7 @@ require_module("celery")
 
 from kombu.transport.sqlalchemy import Channel
 
-from tests.kit.processes import spawn
+from harness.processes import spawn
 
 pytestmark = [
     pytest.mark.process,

@@ -15,7 +15,7 @@ from tests.kit.requirements import require_module
 require_module("huey")
 require_module("peewee")
 
-from tests.kit.processes import spawn
+from harness.processes import spawn
 
 pytestmark = pytest.mark.process
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machines
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner
-from tests.kit.machines import Machines
 from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process

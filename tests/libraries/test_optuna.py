@@ -13,7 +13,7 @@ from tests.kit.requirements import require_module
 
 optuna = require_module("optuna")
 
-from tests.kit.processes import REPOSITORY, eventually  # noqa: E402
+from harness.processes import REPOSITORY, eventually  # noqa: E402
 
 pytestmark = pytest.mark.process
 PROCESSES, TRIALS = 3, 12

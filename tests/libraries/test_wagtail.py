@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import Cluster, eventually, spawn
+from harness.processes import Cluster, eventually, spawn
 from tests.kit.requirements import require_module
 
 require_module("wagtail")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machines
 from tests.docs.pages import PAGE_REQUIREMENTS
-from tests.kit.machines import Machines
 from tests.kit.requirements import requires
 from tests.libsql_clients.deployment import HAPROXY
 

@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from harness.machines import Machines
+from harness.processes import REPOSITORY, eventually
 from tests.docs.pages import DOCS, CodeBlock, code_blocks, member_command
 from tests.docs.test_kubernetes_page import create_certificates
-from tests.kit.machines import Machines
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import program
 
 HAPROXY = program("haproxy", "haproxy", also_in=["/usr/sbin"])

@@ -12,8 +12,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from harness.toolchains import BUILD_TIMEOUT_S, INTEROP, cache, npm_packages, python_packages
 from tests.kit.requirements import require_program
-from tests.kit.toolchains import BUILD_TIMEOUT_S, INTEROP, cache, npm_packages, python_packages
 
 ENVIRONMENT = {
     "CARGO_NET_OFFLINE": "true",

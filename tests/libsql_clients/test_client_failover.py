@@ -19,8 +19,8 @@ from random import Random
 
 import pytest
 
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import WaitTimeout, eventually
+from harness.machines import Machine, Machines
+from harness.processes import WaitTimeout, eventually
 from tests.libsql_clients.deployment import MEMBERS, TIMEOUT_S, Deployment
 from tests.libsql_clients.projects import ENVIRONMENT, create_project
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from harness.machines import Machines
 from tests.docs.pages import DOCS, PageRunner, code_blocks
-from tests.kit.machines import Machines
 from tests.libsql_clients.deployment import Deployment
 from tests.libsql_clients.projects import ENVIRONMENT, create_project
 

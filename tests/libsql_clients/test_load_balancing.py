@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
+from harness.machines import Machine, Machines
+from harness.processes import REPOSITORY, eventually
 from tests.docs.control_plane import STORE, ControlPlane, programs
 from tests.docs.pages import PageRunner
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import program, requires
 from tests.libsql_clients import faulty_member
 from tests.libsql_clients.deployment import CONFIG, MEMBERS, TIMEOUT_S, Balancer, Deployment, guide_block

@@ -15,9 +15,9 @@ import pytest
 import yaml
 
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
-from tests.kit.processes import REPOSITORY, Cluster
+from harness.processes import REPOSITORY, Cluster
+from tests.kit.clients.scraping import Scrape, scrape
 from tests.kit.requirements import program, requires
-from tests.kit.scraping import Scrape, scrape
 from tests.metrics.metrics_page import CALLS, PROCESS
 
 ALERTS: Final = REPOSITORY / "deploy/prometheus-alerts.yaml"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
-from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, EtcdVersion, Options
+from harness.processes import Cluster
+from harness.products import VERSIONS, Etcd, EtcdVersion, Options
+from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import real_etcd, requires
-from tests.kit.scraping import scrape
 from tests.metrics.metrics_page import ABSENT, CALLS, PAGE, PROCESS, is_absent, page
 
 # Metrics of etcd 3.6 and 3.7, many of which etcd exports only after their first event.

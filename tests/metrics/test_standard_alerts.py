@@ -19,11 +19,11 @@ import yaml
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import RpcFailed
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import NEWER_ETCD, Etcd, Options
+from harness.client import RpcFailed
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import NEWER_ETCD, Etcd, Options
+from tests.kit.clients.scraping import Labels, Scrape, scrape
 from tests.kit.requirements import real_etcd, requires
-from tests.kit.scraping import Labels, Scrape, scrape
 from tests.metrics.test_alerts import NAME, promtool, suggested_job
 
 pytestmark = pytest.mark.process

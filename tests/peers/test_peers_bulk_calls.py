@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py.errors import TooManyRequests
 from dqlite_py.peers.contract import TransportLimits
-from tests.kit.loop import run_virtual
-from tests.kit.members import running
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import running
 from tests.peers.test_peers_calls import pair
 
 

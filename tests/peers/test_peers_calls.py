@@ -17,9 +17,9 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import PeerCallResult, TransportLimits
-from tests.kit.loop import run_virtual
-from tests.kit.members import SimMember, running, until
-from tests.kit.network import SimNetwork
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import SimMember, running, until
+from tests.kit.simulation.network import SimNetwork
 
 SMALL = TransportLimits(max_frame_bytes=64 << 10, send_queue_bytes=80 << 10, max_calls_in_flight=4)
 

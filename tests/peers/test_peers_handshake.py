@@ -12,9 +12,9 @@ from dqlite_py.errors import AuthenticationFailed
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, ConnectionEpoch, Handshaker
-from tests.kit.loop import run_virtual
-from tests.kit.members import CLUSTER_ID, SECRET, SimMember, address, heartbeat, running, until
-from tests.kit.network import SimNetwork, SimStream
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import CLUSTER_ID, SECRET, SimMember, address, heartbeat, running, until
+from tests.kit.simulation.network import SimNetwork, SimStream
 
 
 def network(seed: object = 1) -> SimNetwork:

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.seams import Stream
 from dqlite_py.system.network import TcpNetwork
-from tests.kit.ports import free_ports
+from harness.ports import free_ports
 
 
 def test_a_host_name_is_resolved_at_each_dial(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,9 +5,9 @@ import random
 
 from dqlite_py.peers.contract import TransportLimits
 from dqlite_py.raft.messages import Message, MessageKind
-from tests.kit.loop import run_virtual
-from tests.kit.members import SimMember, heartbeat, running, until
-from tests.kit.network import SimNetwork
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import SimMember, heartbeat, running, until
+from tests.kit.simulation.network import SimNetwork
 
 SMALL = TransportLimits(
     max_frame_bytes=64 << 10, send_queue_bytes=80 << 10, send_queue_messages=100, max_calls_in_flight=4

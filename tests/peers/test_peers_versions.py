@@ -10,9 +10,9 @@ import pytest
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerInfo, VersionRange
 from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker
-from tests.kit.loop import run_virtual
-from tests.kit.members import SimMember, address, heartbeat, running, until
-from tests.kit.network import SimNetwork
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import SimMember, address, heartbeat, running, until
+from tests.kit.simulation.network import SimNetwork
 
 OLD = VersionRange(2, 2)
 

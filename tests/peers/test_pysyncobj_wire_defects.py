@@ -18,12 +18,21 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft.messages import Entry, EntryKind, Message, MessageKind
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import TcpNetwork
-from tests.kit.loop import run_virtual
-from tests.kit.members import CLUSTER_ID, SECRET, RecordingHandler, SimMember, address, heartbeat, running, until
-from tests.kit.network import SimNetwork
-from tests.kit.ports import free_ports
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, get, leader_of, put, run_scenario
+from harness.ports import free_ports
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.members import (
+    CLUSTER_ID,
+    SECRET,
+    RecordingHandler,
+    SimMember,
+    address,
+    heartbeat,
+    running,
+    until,
+)
+from tests.kit.simulation.network import SimNetwork
+from tests.kit.simulation.scenarios import assert_identical, get, leader_of, put, run_scenario
 
 PIECE_BYTES = 64 << 10
 SIZES = [pieces * PIECE_BYTES + offset for pieces in (1, 2, 3) for offset in range(-160, 24, 4)]

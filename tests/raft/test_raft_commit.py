@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import Entry, HardState, Message, MessageKind, ProgressState, RaftInvariantBroken, Role
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind
 
 
 def test_entry_of_earlier_term_is_not_committed_by_counting() -> None:

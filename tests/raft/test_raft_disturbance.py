@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageKind, Role
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster
+from tests.raft.cluster import ELECTION_TICK, Cluster
 
 
 def test_up_to_date_candidate_does_not_depose_an_active_leader() -> None:

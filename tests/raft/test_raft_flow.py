@@ -29,8 +29,8 @@ from dqlite_py.raft import (
     encode_conf_change,
 )
 from dqlite_py.raft.confchange import Configuration, ConfigurationChanger
-from tests.kit.raft_cluster import Cluster, of_kind, storage_with
-from tests.kit.raft_storage import MemoryStorage
+from tests.raft.cluster import Cluster, of_kind, storage_with
+from tests.raft.storage import MemoryStorage
 
 
 def test_window_is_limited_by_count() -> None:

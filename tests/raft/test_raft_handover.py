@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dqlite_py.raft import MessageKind
-from tests.kit.raft_cluster import Cluster, of_kind
+from tests.raft.cluster import Cluster, of_kind
 
 
 def test_transfer_waits_for_the_whole_log_not_for_the_next_acknowledgement() -> None:

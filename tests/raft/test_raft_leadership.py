@@ -19,7 +19,7 @@ from dqlite_py.raft import (
     ProposalDropped,
     Role,
 )
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind, storage_with
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind, storage_with
 
 
 def test_member_votes_once_a_term_even_across_a_crash() -> None:

@@ -19,8 +19,8 @@ from dqlite_py.raft import (
     Role,
     Snapshot,
 )
-from tests.kit.raft_cluster import Cluster, of_kind
-from tests.kit.raft_storage import MemoryStorage
+from tests.raft.cluster import Cluster, of_kind
+from tests.raft.storage import MemoryStorage
 
 
 def _old_copy(cluster: Cluster, member: int, *more: bytes) -> MemoryStorage:

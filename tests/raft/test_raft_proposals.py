@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped, Role
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind
 
 
 def test_duplicated_forwarded_proposal_makes_separate_entries() -> None:

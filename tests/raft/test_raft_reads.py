@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import Message, MessageKind, ReadOnlyMode, ReadState, Role
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind
 
 
 def _lead_without_commit(cluster: Cluster, member: int) -> None:

@@ -26,8 +26,8 @@ from dqlite_py.raft.confchange import INFINITE_INDEX, Configuration, Configurati
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.log import RaftLog
 from dqlite_py.raft.messages import NO_LIMIT
-from tests.kit.raft_cluster import Cluster, of_kind, storage_with
-from tests.kit.raft_storage import SnapshotOutOfDate
+from tests.raft.cluster import Cluster, of_kind, storage_with
+from tests.raft.storage import SnapshotOutOfDate
 
 THREE = ConfState((1, 2, 3))
 

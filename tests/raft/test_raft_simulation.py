@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from dqlite_py.raft import Role
-from tests.kit.raft_simulated_member import SimulatedMember
-from tests.kit.raft_simulation import Simulation
+from tests.raft.simulated_member import SimulatedMember
+from tests.raft.simulation import Simulation
 
 _SHORT = range(24)
 _LONG_BLOCKS = [range(start, start + 50) for start in range(1000, 1400, 50)]

@@ -18,8 +18,8 @@ from dqlite_py.raft import (
     Snapshot,
     SnapshotTemporarilyUnavailable,
 )
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
-from tests.kit.raft_storage import MemoryStorage, SnapshotOutOfDate
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind
+from tests.raft.storage import MemoryStorage, SnapshotOutOfDate
 
 _VOTERS = ConfState((1, 2, 3))
 

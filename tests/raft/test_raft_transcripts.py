@@ -22,9 +22,9 @@ from dqlite_py.raft.confchange import (
     MajorityConfig,
     ProgressMap,
 )
-from tests.kit.datadriven import Directive, parse
-from tests.kit.raft_environment import Environment, parse_changes
 from tests.kit.requirements import unavailable
+from tests.raft.datadriven import Directive, parse
+from tests.raft.environment import Environment, parse_changes
 
 _PROJECT = Path(__file__).resolve().parents[2]
 _HINT = "clone https://github.com/etcd-io/raft and set RAFT_TESTDATA to its directory"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dqlite_py.raft import ConfState, Entry
 from dqlite_py.raft.log import RaftLog
-from tests.kit.raft_cluster import storage_with
+from tests.raft.cluster import storage_with
 
 
 def test_a_report_counts_only_for_the_entry_it_names() -> None:

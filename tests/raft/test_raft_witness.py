@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.raft import MessageKind, Role, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.raft.state import WITNESS_ELECTION_TIMEOUTS
-from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
+from tests.raft.cluster import ELECTION_TICK, Cluster, of_kind
 
 
 def _site() -> Cluster:

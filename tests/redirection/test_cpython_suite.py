@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import Cluster, run
+from harness.processes import Cluster, run
+from harness.toolchains import cache
 from tests.kit.requirements import Requirement, requires
-from tests.kit.toolchains import cache
 
 SUITE = Path(os.environ.get("CPYTHON_SQLITE3_TESTS") or cache() / "cpython-3.11.2-test_sqlite3")
 SUITE_IN_SOURCE = "Python-3.11.2/Lib/test/test_sqlite3"

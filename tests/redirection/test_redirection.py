@@ -14,7 +14,7 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.redirection.files import PLACEHOLDER, create_placeholder
-from tests.kit.processes import Cluster
+from harness.processes import Cluster
 from tests.kit.requirements import MOUNTS, require_module
 from tests.redirection.conftest import Programs
 

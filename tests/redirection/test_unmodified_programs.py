@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from tests.kit.processes import Cluster, addresses, eventually
-from tests.kit.toolchains import python_packages
+from harness.processes import Cluster, addresses, eventually
+from harness.toolchains import python_packages
 from tests.redirection.conftest import Programs
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -13,8 +13,8 @@ from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.read_index import AppliedIndex
-from tests.kit.loop import run_virtual
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.loop import run_virtual
+from tests.replica.replica_env import partial_env
 
 DELAY_S = 0.005
 

@@ -14,10 +14,10 @@ from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
-from tests.kit.loop import SimClock
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.loop import SimClock
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
 NEXT_PING_S = 1.5

@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from dqlite_py.replica.consensus.commit_pacing import CommitNotifier
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import get, leader_of, others_than, put, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import get, leader_of, others_than, put, run_scenario
 
 DELAY_S = 0.005
 LONG_S = 1.0

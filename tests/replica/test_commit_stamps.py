@@ -15,9 +15,9 @@ from dqlite_py.peers.contract import SUPPORTED_VERSIONS
 from dqlite_py.raft import EntryKind, LogCompacted
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import CommitStamp, FramesEntry
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_join import JoiningReplica, join, peer_url
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.join import JoiningReplica, join, peer_url
+from tests.kit.simulation.scenarios import (
     isolate,
     leader_of,
     others_than,

@@ -15,9 +15,9 @@ from dqlite_py.raft import MessageKind
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.members import leader_priority
 from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import JoiningReplica, join
-from tests.kit.sim_scenarios import get, isolate, leader_of, put, run_scenario, slow_down
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import JoiningReplica, join
+from tests.kit.simulation.scenarios import get, isolate, leader_of, put, run_scenario, slow_down
 
 PROBATION_S = 3.0
 HANDOFF_S = 3 * PROBATION_S  # enough for a start, the probation and the transfer

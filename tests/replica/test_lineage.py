@@ -13,11 +13,11 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, StampState
-from jepsen.nodes import released
-from jepsen.nodes.released import FIRST, SECOND
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import leader_of, put_many, run_scenario, settle_follower
+from harness import released
+from harness.released import FIRST, SECOND
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import leader_of, put_many, run_scenario, settle_follower
 
 LINEAGE = 0xFEDC_BA98_7654_3210, 1 << 40
 MEMBERS = tuple(Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2))

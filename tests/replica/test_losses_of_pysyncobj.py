@@ -3,7 +3,7 @@
 Each scenario builds the situation in which that library loses an acknowledged write or returns a
 stale value, and asserts what must happen here instead. The numbers are those of the table in the
 decision. Faults on disk are in ``test_losses_of_pysyncobj_on_disk.py``. Faults between two members
-are in the files with this name in ``tests/peers`` and ``tests/integration``.
+are in the files whose names begin like this one's, here and in ``tests/peers``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 
 from dqlite_py.errors import DiskFailed, OutcomeUnknown, RequestRefused
 from dqlite_py.raft import Message, MessageKind, Role
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,

@@ -10,8 +10,8 @@ import pytest
 
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.raft import Message, MessageKind, Role
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.loop import run_virtual
 
 SILENCE_TIMEOUTS = 3
 """A silence of this many election timeouts normally causes an election."""

@@ -14,8 +14,8 @@ import pytest
 from dqlite_py.errors import NoLeader, OutcomeUnknown, RequestRefused, TooManyRequests
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
 
 LIMITS = replace(
     SMALL_LIMITS, write_window_commands=2, write_window_bytes=3000, max_queue_commands=8, max_batch_commands=2

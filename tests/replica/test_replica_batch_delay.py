@@ -6,7 +6,7 @@ import asyncio
 
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.write.write_queue import GroupCommitDelay
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 LIMITS = ReplicaLimits(min_pipelined_batch_commands=40, batch_delay_s=0.003)
 

@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import leader_of, put, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.scenarios import leader_of, put, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.journal.log_writer import LogStorageLimits
-from tests.kit import sim_cluster
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation import cluster as sim_cluster
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.scenarios import (
     assert_identical,
     isolate,
     others_than,

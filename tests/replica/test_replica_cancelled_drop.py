@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NotLeader
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, outcome_of, run_scenario
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, outcome_of, run_scenario
 from tests.replica.test_replica_databases import MAKE, rows, write
 
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.core.limits import ReplicaLimits
-from tests.kit.replica_env import partial_env
+from tests.replica.replica_env import partial_env
 
 LIMITS = ReplicaLimits()
 MIB = 1 << 20

@@ -14,9 +14,9 @@ from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario, settle_follower
-from tests.kit.sql_cluster import NAME, SqlCluster, execute
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, settle_follower
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute
 from tests.replica.test_replica_multi_part import LIMITS as PARTS
 from tests.replica.test_replica_multi_part import fill_database, update_begun
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from dqlite_py.errors import CopyRefused
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     leader_of,
     others_than,

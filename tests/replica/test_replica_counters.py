@@ -15,8 +15,8 @@ from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller
 from dqlite_py.replica.core.counters import ReplicaCounters
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
-from tests.kit.loop import SimClock, run_virtual
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.loop import SimClock, run_virtual
+from tests.replica.replica_env import partial_env
 
 
 def test_an_unconfirmed_read_counts_as_retried_and_then_as_timed_out() -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DatabaseNotFound, RequestTimeout
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import (
     assert_identical,
     leader_of,
     others_than,

@@ -11,8 +11,8 @@ import pytest
 
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, InvalidDatabaseName, LeaderChanged, TooManyDatabases
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     isolate,

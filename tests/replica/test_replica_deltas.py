@@ -14,10 +14,10 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs.frames import has_deltas
-from tests.kit.disk import PowerCut
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_join import JoiningReplica, join
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.join import JoiningReplica, join
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,

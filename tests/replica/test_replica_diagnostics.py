@@ -14,9 +14,9 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
 from dqlite_py.replica.network.reachability import PeerView
-from tests.kit.replica_env import partial_env
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario
+from tests.replica.replica_env import partial_env
 
 
 async def wait_for_reason(cluster: SimCluster, member: SimReplica, *words: str) -> None:

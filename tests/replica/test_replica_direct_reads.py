@@ -11,8 +11,8 @@ from typing import Any
 from dqlite_py.errors import DiskFailed, LeaderChanged
 from dqlite_py.sqlite.user import statements as direct
 from dqlite_py.sqlite.user.statements import DirectQueryResult, run_direct_query
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_caller_thread_readers=1)
 

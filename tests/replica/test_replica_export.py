@@ -16,8 +16,8 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import leader_of, others_than, put, put_many, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import leader_of, others_than, put, put_many, run_scenario
 
 
 async def content(copy: DatabaseCopy) -> bytes:

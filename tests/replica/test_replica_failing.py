@@ -9,8 +9,8 @@ from pathlib import Path
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
 from dqlite_py.raft import Message, MessageKind
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import (
     assert_identical,
     isolate,
     leader_of,

@@ -11,9 +11,9 @@ import pytest
 
 from dqlite_py.errors import CopyRefused, DqliteError, Fatal
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.disk import PowerCut, no_space
-from tests.kit.sim_cluster import SMALL_LIMITS, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimReplica
+from tests.kit.simulation.disk import PowerCut, no_space
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,
@@ -23,7 +23,7 @@ from tests.kit.sim_scenarios import (
     put_many,
     run_scenario,
 )
-from tests.kit.sim_witness import SimWitnessCluster
+from tests.kit.simulation.witness import SimWitnessCluster
 from tests.simulation.churn import MAKE, READING
 from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 

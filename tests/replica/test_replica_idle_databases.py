@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import others_than, run_scenario, settle_follower, slow_down
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import others_than, run_scenario, settle_follower, slow_down
 from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 

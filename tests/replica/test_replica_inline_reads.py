@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 
 
 async def write(member: SimReplica, statement: str) -> Any:

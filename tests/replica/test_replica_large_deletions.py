@@ -19,8 +19,10 @@ from dqlite_py.peers.contract import VersionRange
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.watch import history
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.fakes.single_etcd import op_delete, op_put
+from tests.kit.fakes.watching import WatchClient
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     isolate,
     leader_of,
@@ -31,9 +33,7 @@ from tests.kit.sim_scenarios import (
     run_scenario,
     slow_down,
 )
-from tests.kit.sim_witness import SimWitnessCluster
-from tests.kit.single_etcd import op_delete, op_put
-from tests.kit.watching import WatchClient
+from tests.kit.simulation.witness import SimWitnessCluster
 from tests.replica.test_replica_multi_part import parts_in
 from tests.replica.test_replica_rules_load import lease_service
 

@@ -19,8 +19,8 @@ from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
 from tests.auth.test_auth_simulation import SETUP_REQUESTS
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, outcome_of, put, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, leader_of, outcome_of, put, run_scenario
 from tests.replica.test_replica_rules_load import lease_service, put_of
 
 ATTACHED, TTL_S, LEASE = 300, 5, 7

@@ -9,7 +9,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, InvariantBroken, NotLeader
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 
 def test_a_promise_is_resolved_only_once() -> None:

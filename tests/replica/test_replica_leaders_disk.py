@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from dqlite_py.errors import ServerStopped
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DqliteError, RequestTimeout
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import leader_of, others_than, put, put_many, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import leader_of, others_than, put, put_many, run_scenario
 
 ELECTION_S = SMALL_LIMITS.election_timeout_s
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import outcome_of, put, slow_down
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import outcome_of, put, slow_down
 from tests.replica.test_replica_large_leases import play_with_leases
 from tests.replica.test_replica_rules_load import put_of
 

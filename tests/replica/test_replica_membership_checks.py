@@ -35,8 +35,8 @@ from dqlite_py.replica.consensus.member_changes import (
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog, decode, encode, pack_member, unpack_member
 from dqlite_py.replica.members.membership import MembershipChanger
-from tests.kit.loop import run_virtual
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.loop import run_virtual
+from tests.replica.replica_env import partial_env
 
 
 def member(member_id: int, *, name: str = "n", learner: bool = False, stays: bool = False) -> Member:

@@ -18,8 +18,8 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from dqlite_py.replica.storage.database_set import write_file_durably
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     LateResultWorker,
     assert_identical,
     block_inbound,
@@ -32,7 +32,7 @@ from tests.kit.sim_scenarios import (
     put_many,
     settle_follower,
 )
-from tests.kit.sim_scenarios import run_scenario as play_scene
+from tests.kit.simulation.scenarios import run_scenario as play_scene
 from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 KIB = 1 << 10

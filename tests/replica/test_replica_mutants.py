@@ -23,10 +23,10 @@ from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.database_set import require_base_index_committed
 from dqlite_py.replica.storage.hosted_database import SpeculativeBatch
 from dqlite_py.sqlite.database import CheckpointResult
-from tests.kit.disk import SimulatedDisk
-from tests.kit.loop import SimClock
-from tests.kit.sim_cluster import SMALL_STORAGE, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_STORAGE, SimCluster, SimReplica
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.loop import SimClock
+from tests.kit.simulation.scenarios import (
     LoseAllUnsynced,
     assert_identical,
     isolate,

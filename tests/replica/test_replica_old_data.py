@@ -18,9 +18,9 @@ from dqlite_py.errors import (
     from_wire,
     to_wire,
 )
-from tests.kit.disk import SimulatedDisk
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,

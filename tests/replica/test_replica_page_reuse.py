@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.replica.copy import page_reuse
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, leader_of, others_than, put_many, run_scenario, slow_down
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than, put_many, run_scenario, slow_down
 
 PAGE = 512
 

@@ -14,10 +14,10 @@ from dqlite_py.raft import RawNode
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor, recommended_election_timeout_ms
 from dqlite_py.status.findings import ClusterView, ServerReport, diagnose_cluster
-from tests.kit.loop import run_virtual
-from tests.kit.raft_cluster import Cluster
-from tests.kit.replica_env import partial_env
-from tests.kit.sim_cluster import SimCluster
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.loop import run_virtual
+from tests.raft.cluster import Cluster
+from tests.replica.replica_env import partial_env
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.disk import PowerCut
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_join import JoiningReplica, peer_url
-from tests.kit.sim_scenarios import assert_identical, others_than, put_many, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.join import JoiningReplica, peer_url
+from tests.kit.simulation.scenarios import assert_identical, others_than, put_many, run_scenario
 from tests.replica.test_replica_databases import create_database, write
 from tests.simulation.random_limits import TIGHT_LIMITS
 

@@ -17,8 +17,8 @@ from dqlite_py.replica.storage.hosted_database import FileDamage
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import BatchOutcome
-from tests.kit.loop import run_virtual
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.loop import run_virtual
+from tests.replica.replica_env import partial_env
 
 LIMITS = replace(ReplicaLimits(), max_queue_commands=2, max_queue_bytes=100, max_batch_bytes=10)
 

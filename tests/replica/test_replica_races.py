@@ -12,9 +12,9 @@ import pytest
 from dqlite_py.errors import CorruptFile, DqliteError, RequestTimeout
 from dqlite_py.raft import Message, MessageKind
 from dqlite_py.replica.core.read_index import ReadBarrier
-from tests.kit.loop import SimClock, run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import leader_of, others_than, put, put_many, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.loop import SimClock, run_virtual
+from tests.kit.simulation.scenarios import leader_of, others_than, put, put_many, run_scenario
 
 
 def test_a_snapshot_and_the_next_append_may_arrive_in_one_loop_iteration(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.replica.storage import read_scheduler
 from dqlite_py.replica.storage.read_scheduler import ReadScheduler
 from dqlite_py.sqlite.readers import ReadCancellation
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 BIG_S, SMALL_S = 1.0, 0.001
 

@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.scenarios import run_scenario
 from tests.replica.test_replica_databases import create_database, rows, write
 
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20, max_transaction_frames_bytes=1 << 20)

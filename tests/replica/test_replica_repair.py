@@ -19,9 +19,9 @@ from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage import hosted_database
 from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, others_than, put_many, settle_follower
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import assert_identical, others_than, put_many, settle_follower
 from tests.replica.test_replica_databases import write
 from tests.replica.test_replica_multi_part import (
     LIMITS,

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import CorruptFile, DiskFailed, DqliteError, StartRefused
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     leader_of,

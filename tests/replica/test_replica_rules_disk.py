@@ -19,9 +19,9 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.database import Database
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.scenarios import (
     LateResultWorker,
     LateStartWorker,
     LoseAllUnsynced,

@@ -11,9 +11,9 @@ from dqlite_py.errors import InvariantBroken, LeaderChanged, NotLeader
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Entry, Message, MessageKind, Role
 from dqlite_py.replica.core import entries
-from tests.kit.loop import SimWorker
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.loop import SimWorker
+from tests.kit.simulation.scenarios import (
     assert_identical,
     block_inbound,
     frames_entry,

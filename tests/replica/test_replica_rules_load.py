@@ -18,8 +18,8 @@ from dqlite_py.errors import KeyNotFound, RequestTooLarge, StatementFailed
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     LateResultWorker,
     assert_identical,
     get,

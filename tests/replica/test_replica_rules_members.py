@@ -11,9 +11,9 @@ from dqlite_py.errors import LeaderChanged, LearnerNotReady, MemberExists, Membe
 from dqlite_py.raft import ConfChange, EntryKind, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import decode_change_context
 from dqlite_py.replica.contract import Member
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join, peer_url
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join, peer_url
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     isolate,

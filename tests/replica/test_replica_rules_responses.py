@@ -11,8 +11,8 @@ from dqlite_py.kv import leases
 from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     block_inbound,
     get,

@@ -15,10 +15,10 @@ import pytest
 from dqlite_py.errors import DqliteError, LeaderChanged
 from dqlite_py.raft import SnapshotTemporarilyUnavailable
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
-from tests.kit.disk import PowerCut
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
     isolate,

@@ -15,8 +15,8 @@ from dqlite_py.errors import Compacted, DqliteError
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, put, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, put, run_scenario
 
 ROUNDS = 4
 PATIENCE_S = 60.0  # longer than any request takes on a running member

@@ -12,9 +12,9 @@ import pytest
 
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2
-from tests.kit.disk import PowerCut
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.loop import run_virtual
 
 
 @dataclass

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.scenarios import (
     assert_identical,
     leader_of,
     others_than,

@@ -33,8 +33,8 @@ from dqlite_py.replica.copy.snapshot_format import (
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
 from dqlite_py.replica.core import catalog, entries
 from dqlite_py.replica.core.catalog import Catalog
-from tests.kit.disk import SimulatedDisk
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.replica.replica_env import partial_env
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}
 CHUNK_BYTES = 128

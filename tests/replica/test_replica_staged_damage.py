@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dqlite_py.errors import CorruptFile
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, get, leader_of, others_than, put_many, run_scenario
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, get, leader_of, others_than, put_many, run_scenario
 
 Damage = Callable[[str, int], None]
 

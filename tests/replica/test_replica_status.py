@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py.errors import BadLeaderTransferee, NoLeader, PeerFailed
 from dqlite_py.pb import rpc_pb2
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.loop import run_virtual
 
 
 def test_a_replica_reports_its_status_and_refuses_impossible_transfers(tmp_path: Path) -> None:

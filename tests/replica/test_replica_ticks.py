@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.replica.consensus.ticker import RaftTicker
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.seams import delay_to_next_multiple
-from tests.kit.loop import SimClock, run_virtual
+from tests.kit.simulation.loop import SimClock, run_virtual
 
 
 class FakeDriver:

@@ -10,8 +10,8 @@ import pytest
 
 from dqlite_py.errors import LeaderChanged, NotLeader, StatementFailed, TransactionEnded
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     isolate,
     leader_of,

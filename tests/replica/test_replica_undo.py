@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DiskFailed, Fatal, NoSoundCopy
-from tests.kit.disk import PowerCut
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
 from tests.replica.test_replica_databases import create_database, rows, write
 from tests.replica.test_replica_deltas import deltas_in, with_deltas
 from tests.replica.test_replica_repair import damage

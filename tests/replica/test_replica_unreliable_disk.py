@@ -12,9 +12,16 @@ import pytest
 from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed
 from dqlite_py.raft import Message
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
-from tests.kit.disk import failing_sync
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, leader_of, others_than, put_many, run_scenario, settle_follower
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.disk import failing_sync
+from tests.kit.simulation.scenarios import (
+    assert_identical,
+    leader_of,
+    others_than,
+    put_many,
+    run_scenario,
+    settle_follower,
+)
 from tests.replica import test_replica_multi_part as parts
 from tests.replica.test_replica_deltas import with_deltas
 from tests.replica.test_replica_staged_damage import leave_one_behind

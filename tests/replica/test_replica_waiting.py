@@ -9,8 +9,8 @@ from typing import Any
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_backlog_requests=10, max_backlog_bytes=4000, max_waiting_reads=10)
 

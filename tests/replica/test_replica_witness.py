@@ -16,11 +16,11 @@ from dqlite_py.errors import BadLeaderTransferee, DqliteError, NotLeader, StartR
 from dqlite_py.journal import DataDir
 from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.replica.witness import WitnessCallRouter, WitnessLogLimits, open_witness_log
-from tests.kit.disk import SimulatedDisk
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import CLUSTER_ID, SimCluster, SimReplica
-from tests.kit.sim_scenarios import get, leader_of, others_than, put, put_many, slow_down
-from tests.kit.sim_witness import SimWitness, SimWitnessCluster
+from tests.kit.simulation.cluster import CLUSTER_ID, SimCluster, SimReplica
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import get, leader_of, others_than, put, put_many, slow_down
+from tests.kit.simulation.witness import SimWitness, SimWitnessCluster
 
 
 def play_site(

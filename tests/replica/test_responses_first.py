@@ -10,8 +10,8 @@ import pytest
 
 from dqlite_py.raft import LOCAL_APPEND_THREAD, Entry, HardState, Message, MessageKind, Ready, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
-from tests.kit.loop import run_virtual
-from tests.kit.replica_env import partial_env
+from tests.kit.simulation.loop import run_virtual
+from tests.replica.replica_env import partial_env
 
 TURNS = 3  # event loop iterations until a response is written, at most
 

@@ -10,7 +10,7 @@ from functools import partial
 
 from dqlite_py.errors import DatabaseExists, DqliteError, OutcomeUnknown, RequestRefused, RequestTooLarge
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.sql_cluster import NAME, SimTransaction, execute, plain, query, run_query_request, statement
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, plain, query, run_query_request, statement
 from tests.simulation.consensus import require
 from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World

@@ -47,10 +47,10 @@ from dqlite_py.journal.datadir import DISK_ID_FILE, IDENTITY_FILE, MISSING_MEMBE
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.loop import run_virtual
-from tests.kit.network import SimNetwork, SimNode
-from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimReplica
+from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimReplica
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.network import SimNetwork, SimNode
 
 TOKEN = ClusterToken.parse("simulated-token")
 FAULT_PHASE_S = 25.0

@@ -27,10 +27,10 @@ from dqlite_py.errors import DiskFailed, ReadersBusy
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.checkpoint import CheckpointResult
-from tests.kit.disk import PowerCut
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import get, leader_of
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import get, leader_of
 from tests.simulation.churn import READING, Churn, UnexpectedStop
 from tests.simulation.random_limits import KIB, TIGHT_LIMITS
 

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed, DqliteError, Fatal
-from tests.kit.disk import PowerCut
-from tests.kit.loop import quick_jobs, run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, put
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.loop import quick_jobs, run_virtual
+from tests.kit.simulation.scenarios import assert_identical, put
 from tests.simulation.random_limits import TIGHT_LIMITS, limits_of
 
 NAMES = ("app", "app-1.2", "x.y")

@@ -28,9 +28,9 @@ from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, put, run_scenario
-from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, leader_of, put, run_scenario
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 from tests.simulation.checkpoints import run_seeds
 
 _ROUNDS = 3  # repetitions of each path

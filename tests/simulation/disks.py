@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from dqlite_py.errors import Fatal
 from dqlite_py.raft import NO_LIMIT, EntryKind, EntryUnavailable, LogCompacted
-from tests.kit.disk import PowerCut
+from tests.kit.simulation.disk import PowerCut
 from tests.simulation.member import DiskCopy, SimServer
 from tests.simulation.world import World
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed
-from tests.kit.disk import failing_sync
-from tests.kit.sim_scenarios import put
+from tests.kit.simulation.disk import failing_sync
+from tests.kit.simulation.scenarios import put
 from tests.simulation import power_cuts
 from tests.simulation.checkpoints import run_seeds
 from tests.simulation.churn import UnexpectedStop

@@ -18,9 +18,9 @@ from dqlite_py.errors import DqliteError, OutcomeUnknown, RequestRefused
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, put, run_scenario
-from tests.kit.sql_cluster import SimTransaction, SqlCluster, SqlReplica, run_query_request, statement
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, leader_of, put, run_scenario
+from tests.kit.simulation.sql_cluster import SimTransaction, SqlCluster, SqlReplica, run_query_request, statement
 
 MIB: Final = 1 << 20
 DATABASES: Final = ("a", "b", "c")

@@ -22,9 +22,9 @@ from typing import Any
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.replica.assembly import ReplicaSettings
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
-from tests.kit.sim_scenarios import leader_of, put
+from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import leader_of, put
 from tests.simulation.checkpoints import CheckpointScenario, RepairFreeMember, run_seeds
 from tests.simulation.churn import MAKE, READING, UnexpectedStop
 from tests.simulation.random_limits import KIB

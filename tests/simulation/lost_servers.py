@@ -18,11 +18,11 @@ from typing import Any
 
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.witness import WitnessLogLimits
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import get, put
-from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import get, put
+from tests.kit.simulation.witness import SimWitness, prepare_witness_cluster
 from tests.simulation.checkpoints import run_seeds
 
 _WITNESS = 1000  # higher than any server's number

@@ -34,10 +34,10 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.watch.history import HistoryReader as StoredHistory
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.loop import SimClock, quick_jobs
-from tests.kit.sim_cluster import CLUSTER_ID, SMALL_STORAGE
-from tests.kit.sql_cluster import SqlReplica
+from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_STORAGE
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.loop import SimClock, quick_jobs
+from tests.kit.simulation.sql_cluster import SqlReplica
 from tests.simulation.history import rows_between
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from dqlite_py.errors import DiskFailed, DqliteError, StartRefused
-from tests.kit.disk import PowerCut, failing_sync
-from tests.kit.loop import quick_jobs
+from tests.kit.simulation.disk import PowerCut, failing_sync
+from tests.kit.simulation.loop import quick_jobs
 from tests.simulation.disks import DiskLosses
 from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World

@@ -21,10 +21,10 @@ from typing import Any
 
 from dqlite_py.errors import Fatal
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.disk import PowerCut
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS
-from tests.kit.sim_scenarios import put
+from tests.kit.simulation.cluster import SMALL_LIMITS
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import put
 from tests.simulation.checkpoints import RepairFreeCluster, RepairFreeMember, run_seeds
 from tests.simulation.churn import MAKE, READING, UnexpectedStop
 from tests.simulation.random_limits import KIB

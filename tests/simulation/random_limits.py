@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from dqlite_py.replica.core.limits import ReplicaLimits
-from tests.kit.sim_cluster import SMALL_LIMITS
+from tests.kit.simulation.cluster import SMALL_LIMITS
 
 KIB: Final = 1 << 10
 # The log is trimmed fully after every checkpoint, and entries are applied one at a time.

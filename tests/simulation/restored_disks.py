@@ -19,10 +19,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from dqlite_py.errors import DataOutOfStep, DqliteError, ServerStopped
-from tests.kit.disk import SimulatedDisk
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, get, put
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import assert_identical, get, put
 from tests.simulation.random_limits import limits_of
 
 KEY = b"k"

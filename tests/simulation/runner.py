@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 from tests.simulation.bank import BankClients
 from tests.simulation.clients import KeyValueClients
 from tests.simulation.clocks import jump_clocks

@@ -27,10 +27,10 @@ from dqlite_py.raft import ConfChangeKind, EntryKind, Message, RawNode, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.witness import WitnessLogLimits
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import get, put
-from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import get, put
+from tests.kit.simulation.witness import SimWitness, prepare_witness_cluster
 from tests.simulation.checkpoints import run_seeds
 from tests.simulation.consensus import RaftSafetyChecker, Violation, require
 from tests.simulation.coverage import Coverage

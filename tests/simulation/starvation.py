@@ -23,10 +23,10 @@ from pathlib import Path
 
 from dqlite_py import errors
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than
 from tests.simulation.checkpoints import run_seeds
 from tests.simulation.consensus import require
 

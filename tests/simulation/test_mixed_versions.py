@@ -16,8 +16,8 @@ from dqlite_py.errors import NoLeader, NotLeader, OutcomeUnknown
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.replica.assembly import ReplicaSettings
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.loop import run_virtual
 
 RELEASED = VersionRange(2, 2)
 NEWEST = SUPPORTED_VERSIONS.highest

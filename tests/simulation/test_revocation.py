@@ -21,10 +21,10 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.system import audit
 from dqlite_py.system.log_fields import extra_fields
-from tests.kit.served_cluster import ServedCluster
-from tests.kit.sim_scenarios import leader_of, outcome_of, run_scenario, slow_down
-from tests.kit.sql_cluster import plain, statement
-from tests.kit.users import READ, READWRITE, WRITE, add_user, grant, grant_role
+from tests.kit.clients.users import READ, READWRITE, WRITE, add_user, grant, grant_role
+from tests.kit.simulation.scenarios import leader_of, outcome_of, run_scenario, slow_down
+from tests.kit.simulation.served_cluster import ServedCluster
+from tests.kit.simulation.sql_cluster import plain, statement
 
 USERS, DATABASES = ("ann", "bob"), ("one", "two")
 RIGHTS = {READ: {"read"}, WRITE: {"write"}, READWRITE: {"read", "write"}}

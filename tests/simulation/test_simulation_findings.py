@@ -12,10 +12,11 @@ import pytest
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Role
-from tests.kit.loop import run_virtual
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import (
+from tests.kit.fakes.single_etcd import SingleEtcd
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,
@@ -27,7 +28,6 @@ from tests.kit.sim_scenarios import (
     put_many,
     run_scenario,
 )
-from tests.kit.single_etcd import SingleEtcd
 
 
 def test_a_read_waits_until_the_first_leader_has_created_the_tables() -> None:

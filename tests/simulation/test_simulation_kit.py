@@ -9,9 +9,9 @@ import apsw
 import pytest
 
 from dqlite_py.errors import ServerStopped, StartRefused
-from tests.kit.loop import Deadlock, SimClock, SimWorkers, run_virtual
-from tests.kit.members import SimMember, heartbeat, running, until
-from tests.kit.network import SimNetwork, SimStream
+from tests.kit.simulation.loop import Deadlock, SimClock, SimWorkers, run_virtual
+from tests.kit.simulation.members import SimMember, heartbeat, running, until
+from tests.kit.simulation.network import SimNetwork, SimStream
 
 
 def test_a_virtual_hour_takes_no_time_and_timers_fire_in_order() -> None:

@@ -37,10 +37,10 @@ from dqlite_py.pb import webhook_pb2 as webhook
 from dqlite_py.version import CLUSTER_VERSION
 from dqlite_py.webhooks import delivery
 from dqlite_py.webhooks.refusals import WebhookNotFound
-from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
-from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
-from tests.kit.sim_scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower
-from tests.kit.users import add_user, grant, grant_role
+from tests.kit.clients.users import add_user, grant, grant_role
+from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_LIMITS
+from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower
+from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica, cluster_token
 
 LIMITS = replace(SMALL_LIMITS, max_learners=8)
 OLD_LEASE, NEW_LEASE, LEASE_TTL_S = 11, 12, 600

@@ -9,8 +9,15 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.replica.copy import log_retention
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, put_many, run_scenario, settle_follower, slow_down
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
+    assert_identical,
+    leader_of,
+    put_many,
+    run_scenario,
+    settle_follower,
+    slow_down,
+)
 from tests.replica.test_replica_rules_snapshots import leave_behind
 from tests.simulation.starvation import STEPS, run
 

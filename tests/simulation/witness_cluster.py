@@ -11,9 +11,9 @@ from typing import Any
 from dqlite_py.raft import Message, Role
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.witness import WitnessLogLimits
-from tests.kit.disk import PowerCut
-from tests.kit.loop import quick_jobs
-from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.loop import quick_jobs
+from tests.kit.simulation.witness import SimWitness, prepare_witness_cluster
 from tests.simulation.world import World
 
 _NUMBER = 1000  # higher than any server's number

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
-from tests.kit.disk import PowerCut
-from tests.kit.network import local_network
-from tests.kit.sim_cluster import SimCluster
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.disk import PowerCut
+from tests.kit.simulation.network import local_network
 from tests.simulation.clocks import StampChecker
 from tests.simulation.consensus import RaftSafetyChecker, Violation
 from tests.simulation.coverage import Coverage

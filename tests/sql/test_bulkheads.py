@@ -20,9 +20,17 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission, inline_query, writer_shares
 from dqlite_py.sql.restore import MAX_UPLOADS
 from dqlite_py.sqlite import transaction_memory
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, put_many, slow_down
-from tests.kit.sql_cluster import NAME, SimTransaction, SqlReplica, execute, query, run_query_request, statement
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, put_many, slow_down
+from tests.kit.simulation.sql_cluster import (
+    NAME,
+    SimTransaction,
+    SqlReplica,
+    execute,
+    query,
+    run_query_request,
+    statement,
+)
 from tests.sql.test_sql_inline_queries import InlineQueryCounter, read
 from tests.sql.test_sql_streams import LOCAL, MANY, collect_responses, play_sql, rows_of
 

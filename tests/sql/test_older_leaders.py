@@ -11,9 +11,9 @@ import pytest
 from dqlite_py.errors import OutcomeUnknown, PeerFailed
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import leader_of, others_than
-from tests.kit.sql_cluster import SimTransaction, execute, query
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import leader_of, others_than
+from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 KEYS_OFF = pb.Connection(foreign_keys=False)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import leader_of
-from tests.kit.sql_cluster import execute
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import leader_of
+from tests.kit.simulation.sql_cluster import execute
 from tests.sql.test_sql_service import play_sql
 
 FIRST_THE_CHILD = ("INSERT INTO child VALUES(1)", "INSERT INTO parent VALUES(1)")

@@ -14,11 +14,11 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS as FLOORS
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_join import join
-from tests.kit.sim_scenarios import leader_of, others_than, outcome_of, put, run_scenario
-from tests.kit.sim_witness import SimWitnessCluster
-from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
+from tests.kit.simulation.witness import SimWitnessCluster
 from tests.simulation.filling import FULL, run_sql
 
 MIB = 1 << 20

@@ -20,8 +20,8 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.network.extension_match import find_mismatches
 from dqlite_py.server.extension_files import MAX_EXTENSIONS, load_extensions
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
-from tests.kit.sql_cluster import (
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.simulation.sql_cluster import (
     NAME,
     SimTransaction,
     SqlCluster,

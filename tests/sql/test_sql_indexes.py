@@ -13,9 +13,9 @@ from dqlite_py.errors import NoSpace
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, others_than, put, put_many
-from tests.kit.sql_cluster import SimTransaction, SqlReplica, run_query_request, statement
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than, put, put_many
+from tests.kit.simulation.sql_cluster import SimTransaction, SqlReplica, run_query_request, statement
 from tests.sql.test_sql_keyspace import play_keys, query_keyspace
 
 BY_N = "json_extract(json, '$.n')"

@@ -15,9 +15,9 @@ from dqlite_py.auth.state import AuthState
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import inline_query
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
-from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
 
 ALL = "SELECT a FROM t"
 

@@ -12,9 +12,9 @@ import pytest
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency, idempotency_table
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import leader_of
-from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, statement
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import leader_of
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, statement
 from tests.sql.test_sql_service import COUNT, assert_identical, block_inbound, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?) RETURNING a, zeroblob(?)"

@@ -19,7 +19,7 @@ import pytest
 from dqlite_py.errors import DqliteError, OutcomeUnknown
 from dqlite_py.sql import idempotency, idempotency_table
 from dqlite_py.sql.idempotency_table import IdempotencyTable
-from jepsen.nodes.released import SECOND, source
+from harness.released import SECOND, source
 
 KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
 USERS = ("alice", "bob", "carol")

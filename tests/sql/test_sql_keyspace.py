@@ -15,9 +15,9 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import _json
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, put, run_scenario
-from tests.kit.sql_cluster import SqlCluster, SqlReplica, run_query_request, statement
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.simulation.sql_cluster import SqlCluster, SqlReplica, run_query_request, statement
 
 
 async def query_keyspace(member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any) -> Any:

@@ -9,9 +9,9 @@ import pytest
 
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import leader_of
-from tests.kit.sql_cluster import SimTransaction, execute, query
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import leader_of
+from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r)

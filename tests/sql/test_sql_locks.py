@@ -14,9 +14,9 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.errors import DqliteError, RequestTimeout
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
-from tests.kit.sql_cluster import SimTransaction, execute, query, statement
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
+from tests.kit.simulation.sql_cluster import SimTransaction, execute, query, statement
 from tests.sql.test_sql_service import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?)"

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.sql import idempotency
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import leader_of, put_many
-from tests.kit.sql_cluster import execute, query
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import leader_of, put_many
+from tests.kit.simulation.sql_cluster import execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES('x') RETURNING a"

@@ -14,9 +14,9 @@ from dqlite_py import errors
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission
 from dqlite_py.sql.read_transactions import ReadTransaction
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than
-from tests.kit.sql_cluster import NAME, execute, plain, query, statement
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than
+from tests.kit.simulation.sql_cluster import NAME, execute, plain, query, statement
 from tests.replica.test_replica_repair import damage
 from tests.sql.test_sql_streams import collect_responses, play_sql
 

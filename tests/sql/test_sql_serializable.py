@@ -16,9 +16,17 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
-from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import assert_identical, leader_of, others_than
-from tests.kit.sql_cluster import NAME, SimTransaction, SqlReplica, execute, plain, run_query_request, statement
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than
+from tests.kit.simulation.sql_cluster import (
+    NAME,
+    SimTransaction,
+    SqlReplica,
+    execute,
+    plain,
+    run_query_request,
+    statement,
+)
 from tests.sql.test_sql_service import play_sql
 
 LISTS = ("a", "b", "c", "d")

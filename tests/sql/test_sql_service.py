@@ -15,8 +15,8 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.storage.read_scheduler import MAX_READ_ATTEMPTS
 from dqlite_py.sql import idempotency, machine, result_stream
 from dqlite_py.sql.idempotency import InvalidKey, KeyForgotten
-from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
     assert_identical,
     block_inbound,
     isolate,
@@ -26,7 +26,7 @@ from tests.kit.sim_scenarios import (
     put_many,
     run_scenario,
 )
-from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, query, run_query_request, statement
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, query, run_query_request, statement
 
 CREATE_TABLE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
 COUNT = "SELECT count(*) FROM t"

@@ -14,9 +14,9 @@ from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import result_stream
 from dqlite_py.sql.result_stream import ResultStream
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
-from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 
 MANY = 20_000
 ROWS = f"""WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {MANY})

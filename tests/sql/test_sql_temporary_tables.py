@@ -15,9 +15,9 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission
 from dqlite_py.sqlite import writers
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
-from tests.kit.sql_cluster import NAME, SimTransaction, execute, plain, query, statement
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, plain, query, statement
 from tests.sql.test_sql_streams import play_sql
 
 CREATE, COUNT = "CREATE TEMP TABLE mine AS SELECT 1 AS a", "SELECT count(*) FROM mine"

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
-from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import isolate, leader_of, run_scenario, slow_down
-from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
+from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.scenarios import isolate, leader_of, run_scenario, slow_down
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
 
 DOUBLE = "INSERT INTO t VALUES(1, 'again')"
 

@@ -18,7 +18,7 @@ from dqlite_py.errors import (
     StatementFailed,
 )
 from dqlite_py.sqlite.database import Database
-from tests.kit.replicated import Job, assert_equal, create, execute, image, replicate, statement
+from tests.kit.simulation.replicated import Job, assert_equal, create, execute, image, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 

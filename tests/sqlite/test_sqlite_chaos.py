@@ -18,9 +18,9 @@ from dqlite_py.sqlite.database import BatchOutcome, Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.frames import FrameBatch, PreviousPageReader, encode
-from tests.kit.dbfile import SimulatedMainFiles
-from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.replicated import ManualClock, Workload, assert_equal, execute, image
+from tests.kit.simulation.dbfile import SimulatedMainFiles
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.replicated import ManualClock, Workload, assert_equal, execute, image
 
 FILE = "/data/one.sqlite"
 UNDO = "/data/one.undo"

@@ -16,10 +16,10 @@ from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs import frames
-from tests.kit.dbfile import SimulatedMainFiles
-from tests.kit.disk import SimulatedDisk
-from tests.kit.replicated import assert_equal, create, execute, image, is_checkpointed, replicate, statement
-from tests.kit.slow_reader import SlowReader
+from tests.kit.simulation.dbfile import SimulatedMainFiles
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.replicated import assert_equal, create, execute, image, is_checkpointed, replicate, statement
+from tests.kit.simulation.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(20000))")

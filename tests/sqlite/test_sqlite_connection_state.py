@@ -14,7 +14,7 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner
-from tests.kit.replicated import create, execute
+from tests.kit.simulation.replicated import create, execute
 from tests.sqlite.test_sqlite_statements import attempt
 
 FAMILY = (

@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.wal import BASE_VFS
-from tests.kit.replicated import create, execute
+from tests.kit.simulation.replicated import create, execute
 
 
 def everyone(database: Database) -> list[apsw.Connection]:

@@ -18,7 +18,7 @@ from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.checksums import PageChecksums
-from tests.kit.replicated import ManualClock, create, execute, replicate, statement
+from tests.kit.simulation.replicated import ManualClock, create, execute, replicate, statement
 
 PAGE_BYTES = 512
 ROWS = 200

@@ -23,8 +23,8 @@ from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
-from tests.kit import hostile_sql
-from tests.kit.replicated import create, execute, statement
+from tests.kit.models import hostile_sql
+from tests.kit.simulation.replicated import create, execute, statement
 
 BUDGET_BYTES = 32 << 20
 SORT = f"""{hostile_sql.ENDLESS} SELECT count(*) FROM (

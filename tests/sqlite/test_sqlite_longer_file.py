@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.sqlite.database import Database
-from tests.kit.replicated import assert_equal, create, execute, replicate, statement
+from tests.kit.simulation.replicated import assert_equal, create, execute, replicate, statement
 
 PAGE_SIZE = 1024
 

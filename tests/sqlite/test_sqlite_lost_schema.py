@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import StatementFailed
-from tests.kit.replicated import assert_equal, create, execute, replicate, statement
+from tests.kit.simulation.replicated import assert_equal, create, execute, replicate, statement
 
 
 def test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie(tmp_path: Path) -> None:

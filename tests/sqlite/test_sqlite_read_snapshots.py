@@ -17,7 +17,7 @@ from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.vfs import frames
-from tests.kit.replicated import Workload, create, execute, replicate, statement
+from tests.kit.simulation.replicated import Workload, create, execute, replicate, statement
 
 FILL = statement("""WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT 100)
     INSERT INTO t SELECT x, randomblob(3000) FROM r""")

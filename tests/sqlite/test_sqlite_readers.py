@@ -16,7 +16,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch
-from tests.kit.replicated import ManualClock, assert_equal, create, execute, replicate, statement
+from tests.kit.simulation.replicated import ManualClock, assert_equal, create, execute, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 SELECT = statement("SELECT count(*) FROM t")

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import KeyNotFound
-from tests.kit.replicated import (
+from tests.kit.simulation.replicated import (
     PAGE_SIZES,
     Workload,
     assert_equal,

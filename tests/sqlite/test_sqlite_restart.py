@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.errors import ReadInterrupted
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.readers import ReadCancellation
-from tests.kit.replicated import assert_equal, create, is_checkpointed, replicate, statement
-from tests.kit.slow_reader import SlowReader
+from tests.kit.simulation.replicated import assert_equal, create, is_checkpointed, replicate, statement
+from tests.kit.simulation.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(20000))")

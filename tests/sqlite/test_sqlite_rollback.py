@@ -11,8 +11,17 @@ import pytest
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.wal import _CHANGE
-from tests.kit.replicated import Job, assert_equal, create, execute, image, replicate, round_tripped, statement
-from tests.kit.slow_reader import SlowReader
+from tests.kit.simulation.replicated import (
+    Job,
+    assert_equal,
+    create,
+    execute,
+    image,
+    replicate,
+    round_tripped,
+    statement,
+)
+from tests.kit.simulation.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(3000))")

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.errors import DamagedPage, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
-from tests.kit.replicated import create, execute, statement
+from tests.kit.simulation.replicated import create, execute, statement
 
 ROWS = 400
 ALL = statement("SELECT id, v FROM t ORDER BY id")

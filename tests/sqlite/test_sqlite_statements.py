@@ -21,7 +21,7 @@ from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, hide_server_ta
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
 from dqlite_py.vfs import wal
-from tests.kit.replicated import create, execute, image
+from tests.kit.simulation.replicated import create, execute, image
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.system.disk import OsDisk, OsFile
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
 from dqlite_py.vfs.overflow import WalOverflow
-from tests.kit.replicated import create, execute, statement
+from tests.kit.simulation.replicated import create, execute, statement
 
 PAGE_BYTES = 4096
 FOREIGN_KEYS_BYTE = 67  # its offset in the header; see vfs.file_header

@@ -17,7 +17,7 @@ import time
 from types import TracebackType
 from typing import Any, Final
 
-from tests.kit.processes import WaitTimeout
+from harness.processes import WaitTimeout
 from tests.kit.requirements import program
 
 TIMEOUT_S: Final = 30.0

@@ -14,7 +14,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.cli.top import render_overview
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.overview import build_overview
-from tests.kit.fake_status_servers import FakeStatus, fake_status_servers
+from tests.kit.fakes.status_servers import FakeStatus, fake_status_servers
 from tests.status import fake_reports
 from tests.status.fake_reports import MIB, NOW_S
 

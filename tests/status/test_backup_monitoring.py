@@ -11,9 +11,9 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Options
-from tests.kit.scraping import page, scrape
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Options
+from tests.kit.clients.scraping import page, scrape
 
 pytestmark = pytest.mark.process
 Capture = pytest.CaptureFixture[str]

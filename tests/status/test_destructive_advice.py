@@ -12,7 +12,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, PEER_UNREACHABLE_REASON
-from tests.kit.fake_status_servers import FakeStatus, fake_status_servers
+from tests.kit.fakes.status_servers import FakeStatus, fake_status_servers
 from tests.status import fake_reports
 
 DEAD = (CONNECTION_REFUSED_REASON, f"{NO_CONNECTION_REASON} (No route to host)", "no such host (not known)")

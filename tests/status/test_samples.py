@@ -8,7 +8,7 @@ from dqlite_py.errors import NotLeader
 from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S, MetricHistory
-from tests.kit.processes import run
+from harness.processes import run
 
 
 class Server:

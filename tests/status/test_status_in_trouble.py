@@ -10,11 +10,11 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
-from jepsen.nodes import released
-from tests.integration.test_witness import WitnessCluster
-from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.released import released_server, runs_as
-from tests.kit.scraping import page
+from harness import released
+from harness.mixed_versions import released_server, runs_as
+from harness.processes import Cluster, ServerProcess, eventually
+from tests.cluster.test_witness import WitnessCluster
+from tests.kit.clients.scraping import page
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -19,11 +19,11 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
-from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, eventually
-from tests.kit.products import TOKEN, Options
+from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually
+from harness.products import TOKEN, Options
+from tests.kit.clients.scraping import page
+from tests.kit.clients.users import UserClient, enable_auth_with_users
 from tests.kit.requirements import Requirement
-from tests.kit.scraping import page
-from tests.kit.users import UserClient, enable_auth_with_users
 from tests.status.chromium import CHROMIUM, Chromium
 from tests.status.fake_reports import cluster_overview
 

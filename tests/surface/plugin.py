@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.kit.products import Dqlite, EarlierDqlite
+from harness.products import Dqlite, EarlierDqlite
 from tests.surface.recorder import DIRECTORY_VARIABLE, IN_PROCESS, Recorder, install, with_recorder
 
 _RECORDER = Recorder(Path(os.environ[DIRECTORY_VARIABLE]), IN_PROCESS)

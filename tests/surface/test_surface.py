@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.processes import Cluster
-from tests.kit.products import Dqlite
-from tests.kit.users import UserClient
+from harness.processes import Cluster
+from harness.products import Dqlite
+from tests.kit.clients.users import UserClient
 from tests.surface.calls import EMPTY, CallField, fields, set_field_names
 from tests.surface.reasons import Exemptions
 from tests.surface.recorder import DIRECTORY_VARIABLE, IN_PROCESS, LOG_FILE, SERVER, Recorder, with_recorder

@@ -10,8 +10,8 @@ import sys
 import weakref
 
 from dqlite_py.system import memory
-from tests.kit.loop import run_virtual
 from tests.kit.requirements import requires, unavailable
+from tests.kit.simulation.loop import run_virtual
 
 BLOCKS = """
 from pathlib import Path

@@ -14,7 +14,7 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.system import network
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import TcpNetwork, TcpStream, parse_address
-from tests.kit.members import RecordingHandler, heartbeat, until
+from tests.kit.simulation.members import RecordingHandler, heartbeat, until
 
 
 def free_address() -> str:

@@ -19,7 +19,7 @@ from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.system import time_slices
 from dqlite_py.system.time_slices import TenantRoundRobin, TimeSlicedJob, TimeSliceScheduler
-from tests.kit.loop import run_virtual
+from tests.kit.simulation.loop import run_virtual
 
 MIN_SHARE = 0.05
 

@@ -18,7 +18,7 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from tests.kit.pki import Authority
+from harness.pki import Authority
 
 CERTIFICATE: dict[str, Any] = {
     "subject": ((("organizationName", "o"),), (("commonName", "peer-1"),)),

@@ -23,9 +23,9 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from tests.kit.pki import Authority, KeyPair, encrypt_key
+from harness.pki import Authority, KeyPair, encrypt_key
+from harness.tls_servers import echo_line, echo_server, subject
 from tests.kit.requirements import require_module
-from tests.kit.tls_servers import echo_line, echo_server, subject
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from dqlite_py.system.tls import der
 from dqlite_py.system.tls.authority import system_ca_bundle
-from tests.kit.pki import Authority
+from harness.pki import Authority
 
 
 @pytest.fixture

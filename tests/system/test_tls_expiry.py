@@ -21,7 +21,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls import expiry
 from dqlite_py.system.tls.expiry import DAY_S, ExpiryMonitor, WatchedTlsFile
 from dqlite_py.system.tls.self_signed import make_key_pair, now_utc
-from tests.kit.pki import Authority
+from harness.pki import Authority
 
 LIMIT_S = 20.0
 

@@ -18,10 +18,10 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import NetworkTls, TcpNetwork, TcpStream
 from dqlite_py.system.tls.contexts import HandshakeLimiter, TlsFiles, client_context, server_context
-from tests.kit.members import RecordingHandler, heartbeat, until
-from tests.kit.pki import Authority, KeyPair
-from tests.kit.ports import free_ports
+from harness.pki import Authority, KeyPair
+from harness.ports import free_ports
 from tests.kit.requirements import require_module
+from tests.kit.simulation.members import RecordingHandler, heartbeat, until
 
 SECRET = b"the secret of this cluster"
 

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.authority import find_ca_bundle, read_ca_key_and_cert_pem
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
-from tests.kit.pki import Authority, KeyPair, encrypt_key
-from tests.kit.tls_servers import echo_line, echo_server, subject
+from harness.pki import Authority, KeyPair, encrypt_key
+from harness.tls_servers import echo_line, echo_server, subject
 
 Saved = Callable[[bytes], bytes]
 

@@ -19,8 +19,8 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from tests.kit.pki import Authority, KeyPair
-from tests.kit.tls_servers import echo_line, echo_server
+from harness.pki import Authority, KeyPair
+from harness.tls_servers import echo_line, echo_server
 
 
 @pytest.fixture

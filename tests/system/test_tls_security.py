@@ -20,9 +20,9 @@ from dqlite_py.server.startup import open_or_join_cluster
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
-from tests.kit.pki import Authority, KeyPair
-from tests.kit.ports import free_ports
-from tests.kit.tls_servers import echo_line, echo_server, subject
+from harness.pki import Authority, KeyPair
+from harness.ports import free_ports
+from harness.tls_servers import echo_line, echo_server, subject
 
 PORTS = free_ports()  # bootstrap fails if its ports are in use
 CLIENT_URL = f"https://127.0.0.1:{next(PORTS)}"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
 from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
-from tests.kit.tls_servers import echo_line, echo_server
+from harness.tls_servers import echo_line, echo_server
 
 HOSTS = ["127.0.0.1", "localhost", "::1"]
 

@@ -15,10 +15,10 @@ from dqlite_py.auth import tables
 from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcdctl import etcdctl_ok
-from tests.kit.ports import free_ports
-from tests.kit.processes import Cluster, ServerProcess, eventually, run, spawn
-from tests.kit.products import Etcd, etcd_binary
+from harness.etcdctl import etcdctl_ok
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess, eventually, run, spawn
+from harness.products import Etcd, etcd_binary
 from tests.kit.requirements import ETCD
 from tests.transfer.reading import keyspace, refusal
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.processes import eventually
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_servers import K3S_DATA, copy_k3s, k3s_program
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
-from tests.kit.processes import eventually
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(5400)]  # k3s is built

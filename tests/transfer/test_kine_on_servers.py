@@ -17,9 +17,9 @@ import pymysql
 import pytest
 
 from dqlite_py.cli.main import main
-from tests.kit.pki import Authority
-from tests.kit.ports import free_ports
-from tests.kit.processes import eventually, run, spawn
+from harness.pki import Authority
+from harness.ports import free_ports
+from harness.processes import eventually, run, spawn
 from tests.kit.requirements import require_program
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.machines import Machine, Machines
+from harness.processes import eventually
+from harness.toolchains import go_program
 from tests.docs.control_plane import ControlPlane, programs
 from tests.docs.pages import PAGE_REQUIREMENTS
-from tests.kit.machines import Machine, Machines
-from tests.kit.processes import eventually
 from tests.kit.requirements import requires
-from tests.kit.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 APISERVER = "kube-apiserver --etcd-servers=http://10.0.0.1:2379 --storage-media-type=application/json"

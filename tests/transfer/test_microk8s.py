@@ -18,11 +18,11 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.transfer import microk8s
+from harness.ports import free_ports
+from harness.processes import eventually, run, spawn
+from harness.toolchains import built
 from tests.kit import requirements
-from tests.kit.ports import free_ports
-from tests.kit.processes import eventually, run, spawn
 from tests.kit.requirements import requires, unavailable
-from tests.kit.toolchains import built
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal
 

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from dqlite_py.pb import kv_pb2
-from tests.kit.apiserver_store import COMPACTED as COMPACTED_TEXT
-from tests.kit.apiserver_store import FailoverConnection, ResourceStore
-from tests.kit.etcd_client import RpcFailed
-from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.products import Dqlite, Options
+from harness.etcd_client import RpcFailed
+from harness.processes import Cluster, ServerProcess, run
+from harness.products import Dqlite, Options
+from tests.kit.clients.apiserver_store import COMPACTED as COMPACTED_TEXT
+from tests.kit.clients.apiserver_store import FailoverConnection, ResourceStore
 from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, list_at_revision
 from tests.transfer.reading import refusal
 

@@ -17,10 +17,10 @@ from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
 from dqlite_py.transfer.bolt import MAX_KEY_BYTES, PAGE_BYTES, BoltReader, BoltWriter
 from dqlite_py.transfer.etcd_file import ETCD_3_5_LEASE_IDS
-from tests.kit.processes import Cluster, run
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Etcd, etcd_binary
+from harness.processes import Cluster, run
+from harness.products import NEWER_ETCD, OLDER_ETCD, Etcd, etcd_binary
+from harness.toolchains import go_program
 from tests.kit.requirements import real_etcd, requires
-from tests.kit.toolchains import go_program
 from tests.transfer.random_keyspace import RandomKeyspace
 from tests.transfer.reading import keyspace, refusal
 

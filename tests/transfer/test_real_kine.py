@@ -12,10 +12,10 @@ import pytest
 from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient
-from tests.kit.ports import free_ports
-from tests.kit.processes import eventually, spawn
-from tests.kit.toolchains import go_program
+from harness.etcd_client import EtcdClient
+from harness.ports import free_ports
+from harness.processes import eventually, spawn
+from harness.toolchains import go_program
 from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter
 from tests.transfer.reading import keyspace
 

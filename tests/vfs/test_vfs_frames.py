@@ -13,7 +13,7 @@ from dqlite_py.errors import InvariantBroken, StartRefused
 from dqlite_py.vfs.file_header import empty_database_image, page_count_from_header, page_size_from_header
 from dqlite_py.vfs.frames import FULL_IMAGES_LZ4, FrameBatch, decode, encode, encode_deltas, has_deltas
 from dqlite_py.vfs.wal import LOST_PAGE
-from tests.kit.replicated import PAGE_SIZES
+from tests.kit.simulation.replicated import PAGE_SIZES
 
 
 def some_batch(page_size: int, count: int) -> FrameBatch:

@@ -13,8 +13,8 @@ import pytest
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.frames import inject_frames
 from dqlite_py.vfs.wal import FIRST_REGION_FRAMES, FRAME_HEADER_BYTES, WRITE_LOCK
-from tests.kit.replicated import assert_equal, create, execute, replicate, round_tripped, statement
-from tests.kit.slow_reader import SlowReader
+from tests.kit.simulation.replicated import assert_equal, create, execute, replicate, round_tripped, statement
+from tests.kit.simulation.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(9000))")

@@ -19,8 +19,8 @@ from dqlite_py.system.disk import OsDisk, OsFile
 from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow
-from tests.kit.disk import SimulatedDisk
-from tests.kit.replicated import Workload, assert_equal, create, execute, image, round_tripped, statement
+from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.replicated import Workload, assert_equal, create, execute, image, round_tripped, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 FILL = statement(

@@ -28,7 +28,7 @@ from dqlite_py.vfs.wal import (
     WalIndex,
     open_real_file,
 )
-from tests.kit.replicated import create, execute, statement
+from tests.kit.simulation.replicated import create, execute, statement
 
 PAGE_SIZE = 512
 

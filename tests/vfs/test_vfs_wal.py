@@ -15,7 +15,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import FIRST_READ_LOCK, FRAME_HEADER_BYTES, WAL_HEADER_BYTES, WRITE_LOCK, VirtualWal
-from tests.kit.replicated import PAGE_SIZES, create, execute, image, replicate, statement
+from tests.kit.simulation.replicated import PAGE_SIZES, create, execute, image, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(9000))")

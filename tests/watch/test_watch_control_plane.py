@@ -10,8 +10,8 @@ from dqlite_py.errors import ServerStopped
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
 from dqlite_py.watch.stream import TOO_MANY_WATCHERS_CANCEL_REASON, WATCHER_OVERHEAD_BYTES
-from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
-from tests.kit.watching import WatchClient
+from tests.kit.fakes.watching import WatchClient
+from tests.watch.world import EVERYTHING, WatchHarness, watching
 
 
 async def write_for_ever(world: WatchHarness) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.watch.history import CHUNK_BYTES
 from dqlite_py.watch.hub import MAX_INLINE_BACKLOG, MAX_INLINE_REVISIONS
-from tests.kit.watch_world import WatchHarness, watching
+from tests.watch.world import WatchHarness, watching
 
 
 def test_previous_values_are_read_only_for_watched_keys(monkeypatch: pytest.MonkeyPatch) -> None:

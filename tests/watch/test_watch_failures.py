@@ -18,8 +18,8 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.watch.hub import WatchLimits
-from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
-from tests.kit.watching import WatchClient
+from tests.kit.fakes.watching import WatchClient
+from tests.watch.world import EVERYTHING, WatchHarness, watching
 
 
 def test_a_client_that_does_not_read_blocks_no_others_and_uses_little_memory() -> None:

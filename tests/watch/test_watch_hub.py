@@ -10,7 +10,7 @@ from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
 from dqlite_py.watch.stream import COMPACTED_CANCEL_REASON, DUPLICATE_ID_CANCEL_REASON, EMPTY_RANGE_CANCEL_REASON
-from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
+from tests.watch.world import EVERYTHING, WatchHarness, watching
 
 
 def test_created_comes_first_and_live_events_one_response_a_revision() -> None:

@@ -16,9 +16,9 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch import history, hub
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
-from tests.kit.watching import WatchClient
+from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_delete, op_put
+from tests.kit.fakes.watching import WatchClient
+from tests.kit.simulation.loop import run_virtual
 
 FRAGMENT_BYTES = 1500
 

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from dqlite_py.errors import NoLeader, ReadInterrupted
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.loop import run_virtual
-from tests.kit.watch_model import NO_DELETE, NO_PUT, StreamModel
-from tests.kit.watching import FakeStore, SlowReplica, WatchClient
+from tests.kit.fakes.watching import FakeStore, SlowReplica, WatchClient
+from tests.kit.models.watch_model import NO_DELETE, NO_PUT, StreamModel
+from tests.kit.simulation.loop import run_virtual
 
 STORIES = int(os.environ.get("WATCH_STORIES", "80"))
 CLIENTS = 3

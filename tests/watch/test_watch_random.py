@@ -10,8 +10,8 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.loop import run_virtual
-from tests.kit.watching import FakeStore, SlowReplica, WatchClient, inside
+from tests.kit.fakes.watching import FakeStore, SlowReplica, WatchClient, inside
+from tests.kit.simulation.loop import run_virtual
 
 KEYS = [b"%c%c" % (first, second) for first in b"abcd" for second in b"abcd"]
 STEPS = 300

@@ -19,10 +19,10 @@ from dqlite_py.watch.history import (
     read_event_chunk,
 )
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.loop import run_virtual
-from tests.kit.single_etcd import SingleEtcd, op_delete, op_put
-from tests.kit.single_replica import SingleReplica
-from tests.kit.watching import WatchClient
+from tests.kit.fakes.single_etcd import SingleEtcd, op_delete, op_put
+from tests.kit.fakes.single_replica import SingleReplica
+from tests.kit.fakes.watching import WatchClient
+from tests.kit.simulation.loop import run_virtual
 
 
 def put(key: bytes, value: bytes) -> KvCommand:

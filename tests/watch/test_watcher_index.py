@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.watch.watcher_index import WatcherIndex
-from tests.kit.watching import inside
+from tests.kit.fakes.watching import inside
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -25,9 +25,9 @@ from dqlite_py.sql.feed import NothingKept
 from dqlite_py.webhooks import delivery, messages, table
 from dqlite_py.webhooks.refusals import WebhookNotFound
 from dqlite_py.webhooks.sender import DeliveryFailed
-from tests.kit.served_cluster import ServedCluster
-from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
-from tests.kit.sql_cluster import plain, statement
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.simulation.served_cluster import ServedCluster
+from tests.kit.simulation.sql_cluster import plain, statement
 from tests.simulation.test_revocation import RevocationScenario
 
 NAME, URL = "app", "http://receiver.invalid/hush"

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.webhooks import sender
 from dqlite_py.webhooks.sender import DeliveryFailed, HttpSender
-from tests.kit.pki import Authority
+from harness.pki import Authority
 
 BODY = b"{}"
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"

@@ -18,13 +18,13 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 import dqlite_py
-from jepsen.nodes.released import FIRST, SECOND
-from tests.integration.test_rollback import roll_back, save
-from tests.kit.pki import Authority
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.released import CURRENT_SERVER, released_server, restart_as
+from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
+from harness.pki import Authority
+from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.released import FIRST, SECOND
+from tests.backup.test_rollback import roll_back, save
+from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import MOUNTS, requires
-from tests.kit.scraping import scrape
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.dqlite_only]
 

@@ -8,9 +8,9 @@ import grpc
 
 from dqlite_py.pb import health_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import EtcdClient, RpcFailed, Stream, to_rpc_failed
 from tests.interop.clients.reporting import AT_LIMIT, OVER_LIMIT, PUT_AT_LIMIT, Seen, orders, run, watch
 from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
-from tests.kit.etcd_client import EtcdClient, RpcFailed, Stream, to_rpc_failed
 
 
 class Client:

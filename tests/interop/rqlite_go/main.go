@@ -1,4 +1,4 @@
-// rqlite's client for Go, gorqlite: it finds the leader, writes and reads as tests/rqlite expects.
+// rqlite's client for Go, gorqlite: it finds the leader, writes and reads as tests/api/sql_http expects.
 package main
 
 import (

@@ -15,8 +15,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.kit.processes import REPOSITORY
-from tests.kit.toolchains import NotBuilt
+from harness.processes import REPOSITORY
+from harness.toolchains import NotBuilt
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.programs import programs
 from tests.kubernetes.soak.plan import REPLICAS, Plan

@@ -6,8 +6,8 @@ import sys
 import time
 from pathlib import Path
 
-from tests.kit.processes import run
-from tests.kit.products import Etcd, etcd_binary
+from harness.processes import run
+from harness.products import Etcd, etcd_binary
 from tests.kubernetes.datastore import Datastore
 from tests.kubernetes.soak.plan import BACKUP_RETENTION, Plan
 

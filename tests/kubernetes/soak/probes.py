@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 import dqlite_py
-from tests.kit.etcd_client import EtcdClient, RpcFailed
-from tests.kit.pki import Authority
+from harness.etcd_client import EtcdClient, RpcFailed
+from harness.pki import Authority
 from tests.kubernetes.api_client import ApiClient, ApiError
 from tests.kubernetes.soak.checkers import ABSENT, Ledger, WatchOrder
 from tests.kubernetes.soak.records import Recorder

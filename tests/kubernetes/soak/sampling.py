@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.measure import cpu_s, rss_mb
-from tests.kit.processes import ServerProcess
+from harness.processes import ServerProcess
 
 TIMEOUT_S = 10.0
 BLOCK_BYTES = 512

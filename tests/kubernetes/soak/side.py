@@ -18,9 +18,9 @@ from pathlib import Path
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.version import PRODUCT_VERSION
-from tests.kit.pki import Authority
-from tests.kit.processes import ServerProcess, WaitTimeout, eventually
-from tests.kit.products import Dqlite, Etcd
+from harness.pki import Authority
+from harness.processes import ServerProcess, WaitTimeout, eventually
+from harness.products import Dqlite, Etcd
 from tests.kubernetes.datastore import Datastore
 from tests.kubernetes.local_control_plane import ControlPlane
 from tests.kubernetes.programs import Programs

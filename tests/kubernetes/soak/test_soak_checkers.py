@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.kit.etcd_client import RpcFailed
+from harness.etcd_client import RpcFailed
 from tests.kubernetes.soak.checkers import ABSENT, Ledger, WatchOrder
 from tests.kubernetes.soak.probes import SlotProbe, Timings
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.processes import REPOSITORY
 from tests.docs import control_plane
-from tests.kit.processes import REPOSITORY
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.soak.records import OURS, SIDES, read_records
 from tests.kubernetes.soak.verdict import SideResults

@@ -1,4 +1,4 @@
-// rqlite's client for JavaScript, rqlite-js, writes and reads as tests/rqlite expects.
+// rqlite's client for JavaScript, rqlite-js, writes and reads as tests/api/sql_http expects.
 'use strict';
 
 const { DataApiClient } = require('rqlite-js');

@@ -1,0 +1,1 @@
+"""Control of real server processes and clusters, shared by ``tests/``, ``jepsen/`` and ``bench/``."""

@@ -1,0 +1,58 @@
+"""Released versions, extracted from their commits, to run beside the checkout.
+
+Their sources are cached outside of the repository, in ``DQLITE_PY_TEST_CACHE`` or
+``~/.cache/dqlite-py-tests``. They run with this interpreter and its packages.
+"""
+
+from __future__ import annotations
+
+import compileall
+import io
+import os
+import shutil
+import subprocess
+import tempfile
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+
+FIRST = "26bb559"  # data format 1
+SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
+THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
+COMMITS = (FIRST, SECOND)  # the releases whose missing features the upgrade tests expect
+REPOSITORY = Path(__file__).resolve().parents[1]
+VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
+
+
+class NotInClone(Exception):
+    """The commit of a release is missing from this clone, for example a shallow one."""
+
+
+def source(commit: str = FIRST) -> Path:
+    """Return the directory that contains a release's ``dqlite_py``. Raises NotInClone."""
+    named = os.environ.get("DQLITE_PY_TEST_CACHE")
+    cache = Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
+    place = cache / f"released-{commit}"
+    if place.exists():
+        return place
+    archive = subprocess.run(
+        ["git", "-C", str(REPOSITORY), "archive", "--format=zip", commit, "dqlite_py"], capture_output=True, check=False
+    )
+    if archive.returncode != 0:
+        raise NotInClone(f"the released commit {commit} is not in this clone (a shallow one?)")
+    cache.mkdir(parents=True, exist_ok=True)
+    scratch = Path(tempfile.mkdtemp(prefix="released-", dir=cache))
+    # Not a tar file: extracting one safely needs filters, which Debian 12's Python lacks.
+    with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
+        files.extractall(scratch)
+    compileall.compile_dir(str(scratch), quiet=2)
+    try:
+        scratch.rename(place)
+    except OSError:  # another process was quicker
+        shutil.rmtree(scratch)
+    return place
+
+
+def environment(commit: str = FIRST) -> Mapping[str, str]:
+    """Return the variables under which ``python -m dqlite_py`` runs a release."""
+    return dict(zip(VARIABLES, (str(source(commit)), "1"), strict=True))

@@ -1,0 +1,180 @@
+"""Starts servers under test by forking a process that has already imported the program.
+
+Imports take four fifths of the CPU time of a start, and the tests start thousands of servers. A
+forked server is an ordinary process: it parses its command line, handles signals and has an exit
+code. It only skips the interpreter's startup, so tests that measure memory or startup, or patch the
+program, do not use it. ``KIT_STARTS=forked`` enables forking, and is the tests' default.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Final, NoReturn
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+PROGRAM: Final = [sys.executable, "-m", "dqlite_py", "server"]
+MAX_REQUEST_BYTES: Final = 1 << 20  # of a command line and an environment
+OPEN_FILES: Final = 1024
+HELD_DESCRIPTORS: Final[set[int]] = set()
+"""Descriptors that stay open across tests: the fork server's, and one for each server."""
+# A process with one of these variables needs a fresh interpreter.
+FRESH_INTERPRETER_VARIABLES: Final = ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE", "LD_", "MALLOC")
+
+
+class ForkedProcess:
+    """A forked server, with the interface of ``subprocess.Popen``."""
+
+    def __init__(self, args: Sequence[str], pid: int, exit_socket: socket.socket) -> None:
+        self.args = args
+        self.pid = pid
+        self.returncode: int | None = None
+        self._told = exit_socket  # receives the exit code
+        HELD_DESCRIPTORS.add(exit_socket.fileno())
+        self._looking = threading.Lock()  # a proxy polls from its own thread
+
+    def poll(self) -> int | None:
+        """Return the exit code, or None while the process runs."""
+        # Otherwise another thread is waiting, so it still runs.
+        if self._looking.acquire(blocking=False):
+            try:
+                self._look(0)
+            finally:
+                self._looking.release()
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Return the exit code; raise TimeoutExpired."""
+        with self._looking:
+            self._look(timeout)
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
+        return self.returncode
+
+    def _look(self, timeout_s: float | None) -> None:
+        if self.returncode is None and select.select([self._told], [], [], timeout_s)[0]:
+            self.returncode = int(self._told.recv(16) or -signal.SIGKILL)
+            HELD_DESCRIPTORS.discard(self._told.fileno())
+            self._told.close()
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal unless the process has exited."""
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class ForkServer:
+    """The fork server: a process that has imported the program. It exits with its parent."""
+
+    def __init__(self) -> None:
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "harness.starter", str(theirs.fileno())],
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+                cwd=ROOT,
+            )
+        HELD_DESCRIPTORS.add(self._socket.fileno())
+
+    def start(self, command: Sequence[str], log: int) -> ForkedProcess:
+        """Start a server whose output goes to the file ``log``."""
+        exit_socket, theirs = socket.socketpair()
+        with theirs:
+            request = json.dumps([command[len(PROGRAM) - 1 :], dict(os.environ)]).encode()
+            socket.send_fds(self._socket, [request], [log, theirs.fileno()])
+        return ForkedProcess(command, int(self._socket.recv(16)), exit_socket)
+
+    def close(self) -> None:
+        """Stop the fork server. Running servers continue."""
+        HELD_DESCRIPTORS.discard(self._socket.fileno())
+        self._socket.close()
+        self._process.wait()
+
+
+def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | ForkedProcess:
+    """Start a process whose output goes to ``log``, by forking if possible."""
+    if not _may_fork(command, os.environ):
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)
+    return _starter().start(command, log.fileno())
+
+
+FORK_SERVERS: Final[list[ForkServer]] = []  # one, once a test needs it
+
+
+def _starter() -> ForkServer:
+    if not FORK_SERVERS:
+        FORK_SERVERS.append(ForkServer())
+        atexit.register(FORK_SERVERS[0].close)
+    return FORK_SERVERS[0]
+
+
+def _may_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
+    if environment.get("KIT_STARTS") != "forked" or list(command[: len(PROGRAM)]) != PROGRAM:
+        return False
+    return not any(one.startswith(FRESH_INTERPRETER_VARIABLES) for one in environment)
+
+
+def _serve(requests: socket.socket) -> None:
+    """Fork a server for each request, and send each exit code to its requester."""
+    running: dict[int, tuple[int, socket.socket]] = {}  # by pidfd
+    while True:
+        for ready in select.select([requests, *running], [], [])[0]:
+            if ready is not requests:
+                pid, exit_socket = running.pop(ready)
+                code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+                os.close(ready)
+                with exit_socket, suppress(OSError):
+                    exit_socket.send(str(code).encode())
+                continue
+            request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
+            if not request:
+                return
+            log, asked = files
+            pid = os.fork()
+            if not pid:
+                for one in (requests, *(exit_socket for _, exit_socket in running.values())):
+                    one.detach()
+                _become(*json.loads(request), log)
+            os.close(log)
+            running[os.pidfd_open(pid)] = pid, socket.socket(fileno=asked)
+            requests.send(str(pid).encode())
+
+
+def _become(arguments: list[str], environment: dict[str, str], log: int) -> NoReturn:
+    """Run the server with this command line in the forked child."""
+    os.environ.clear()
+    os.environ.update(environment)
+    for old, new in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):
+        os.dup2(old, new)
+    os.closerange(3, OPEN_FILES)
+    sys.exit(main(arguments))
+
+
+if __name__ == "__main__":
+    from dqlite_py.cli import server  # noqa: F401 - what all of them need
+    from dqlite_py.cli.main import main
+
+    with suppress(ImportError):
+        import uvloop  # noqa: F401
+
+    gc.freeze()
+    _serve(socket.socket(fileno=int(sys.argv[1])))

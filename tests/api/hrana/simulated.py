@@ -1,0 +1,97 @@
+"""Simulated clusters whose members serve Hrana, and a client for them, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from dqlite_py.api.dispatch import CallInstrumentation
+from dqlite_py.api.hrana.paths import FORWARD_CALL
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.client import failover, idempotency_keys, session
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.server import ports
+from tests.api.hrana.hrana_client import decode_rows, execute
+from tests.kit.clients.web_client import call_handler, request
+from tests.kit.simulation.scenarios import run_scenario
+from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica
+from tests.simulation.full_disks import ReservingMember
+
+
+class HranaReplica(ServedReplica, ReservingMember):
+    """A member with the handler of Hrana. ``bugs`` collects the internal errors of its handlers."""
+
+    def services(self):
+        services, self.bugs = super().services(), []
+        routes = {route.path: route for route in self.routes.values()}
+        dispatcher = CallInstrumentation(routes.values(), lambda _path, error: self.bugs.append(error))
+        parts = routes, dispatcher, HttpAuthenticator(self.served.auth_service, ()), self.served.gate.run_as_caller
+        self.hrana = ports.LazyHranaHandler(lambda handler_class: handler_class(*parts, self.replica, 2 << 20))
+        self.replica.register_call(FORWARD_CALL, self.hrana.serve_forwarded)
+        return [*services, self._close_at_exit(self.hrana)]
+
+    async def _close_at_exit(self, hrana):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await hrana.close()
+            assert not self.bugs
+
+
+class HranaCluster(ServedCluster):
+    def make_member(self, number):
+        return HranaReplica(self, number)
+
+
+class SimStream:
+    """One stream on the database app. Like Rust's client, it retains its baton after an HTTP error."""
+
+    def __init__(self, member, token=""):
+        self.member, self.token, self.baton = member, token, None
+
+    async def post(self, endpoint, **fields):
+        body = json.dumps({"baton": self.baton, **fields}).encode()
+        headers = {"authorization": f"Bearer {self.token}"}
+        response = await call_handler(self.member.hrana, request(f"/hrana/app/v3/{endpoint}", body, headers=headers))
+        first, *entries = map(json.loads, response.body.removesuffix(b"\n").split(b"\n"))
+        self.baton = first.get("baton", self.baton)
+        return response.status, first, entries
+
+    async def request(self, message):
+        """Return the response to one request, or the error with the HTTP status under ``status``."""
+        status, body, _ = await self.post("pipeline", requests=[message])
+        if status != 200:
+            return {**body, "status": status}
+        (result,) = body["results"]
+        return result.get("response") or result["error"]
+
+    async def run(self, sql, args=()):
+        """Return the rows of a statement, or the code of its error."""
+        response = await self.request(execute(sql, args))
+        return response.get("code") or decode_rows(response["result"])
+
+    async def run_each(self, *statements):
+        return [await self.run(sql) for sql in statements]
+
+
+async def _import_inline(work, _name):
+    return work()
+
+
+def run_hrana_scenario(folder, scene, **options):
+    """Run ``scene(cluster)`` on a cluster that has the empty database app."""
+
+    async def prepared(cluster):
+        clock = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
+        with (
+            patch.object(failover, "time", clock),
+            patch.object(session, "time", clock),
+            patch.object(idempotency_keys, "time", clock),
+            patch.object(ports, "run_in_daemon_thread", lambda *job: asyncio.ensure_future(_import_inline(*job))),
+        ):
+            await cluster.leader.call("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="app"))
+            await scene(cluster)
+
+    run_scenario(folder, prepared, kind=HranaCluster, **options)

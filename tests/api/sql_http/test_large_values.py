@@ -1,0 +1,75 @@
+"""Large texts and blobs in the results of SQL over HTTP, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from dqlite_py.api.dispatch import CallInstrumentation
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.api.sql_http.handler import SqlHttpHandler
+from dqlite_py.http.web import BodyReadError
+from tests.api.hrana.simulated import run_hrana_scenario
+from tests.kit.clients.web_client import RecordedResponse, call_handler, request
+
+SIZE_BYTES = 400_000
+VALUES = f"CAST(zeroblob({SIZE_BYTES}) AS TEXT), zeroblob({SIZE_BYTES})"
+SELECT, INSERT = f"SELECT {VALUES}", f"INSERT INTO t VALUES (1) RETURNING {VALUES}"
+
+
+@pytest.fixture(autouse=True)
+def _no_backpressure_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader thread would pause in real time."""
+    monkeypatch.setattr("dqlite_py.sql.result_stream.MAX_TOTAL_PAUSE_S", 0)
+
+
+def sql_handler(member: Any, scratch: Path) -> SqlHttpHandler:
+    routes = {route.path: route for route in member.routes.values()}
+    parts = routes, CallInstrumentation(routes.values(), Mock()), HttpAuthenticator(member.served.auth_service, ())
+    return SqlHttpHandler(*parts, max_message_bytes=1 << 20, scratch_directory=str(scratch))
+
+
+@pytest.mark.parametrize("option", ["", "&blob_array&pretty"])
+def test_large_values_are_sent_in_parts_by_every_endpoint(tmp_path: Path, option: str) -> None:
+    blob = [0] * SIZE_BYTES if option else base64.b64encode(bytes(SIZE_BYTES)).decode()
+    requests = [
+        ("/db/query?", [SELECT]),
+        ("/db/query?transaction&", ["SELECT 1", SELECT]),
+        ("/db/execute?", [INSERT]),
+        ("/db/execute?", ["BEGIN", INSERT, "COMMIT"]),
+        ("/db/request?", ["DELETE FROM t", SELECT]),
+    ]
+
+    async def scene(cluster: Any) -> None:
+        handler = sql_handler(cluster.leader, tmp_path)
+        await call_handler(handler, request("/db/execute?database=app", b"CREATE TABLE t (a)"))
+        for path, statements in requests:
+            body = json.dumps(statements).encode()
+            response = await call_handler(handler, request(f"{path}database=app{option}", body))
+            assert max(map(len, response.pieces)) < SIZE_BYTES, (path, statements)
+            result = response.json()["results"][min(1, len(statements) - 1)]
+            assert (result["types"], result["values"]) == (["text", "blob"], [["\0" * SIZE_BYTES, blob]])
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
+class _SlowResponse(RecordedResponse):
+    async def write(self, data: bytes) -> None:
+        await super().write(data)
+        await asyncio.sleep(1)
+
+
+def test_a_timeout_inside_a_large_value_aborts_the_response(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        query, response = request("/db/query?database=app&timeout=2500ms", SELECT.encode()), _SlowResponse()
+        with pytest.raises(BodyReadError, match="large row"):
+            await sql_handler(cluster.leader, tmp_path)(query, response)
+        assert response.body.endswith(rb"\u0000")
+
+    run_hrana_scenario(tmp_path, scene, size=1)

@@ -1,0 +1,194 @@
+"""The state of a connection after particular interruptions, with signals and stalled servers."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from contextlib import closing, contextmanager
+from itertools import count
+
+import pytest
+
+import dqlite_py
+from dqlite_py.client import admin, grpc_transport, session
+from dqlite_py.client.failover import Idempotency
+from dqlite_py.client.transaction import Request
+from dqlite_py.client.transport import EXECUTE_RPC, run_blocking
+from dqlite_py.pb import sql_pb2
+from tests.client.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
+from tests.kit.fakes.sql import FakeSql
+
+pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
+NUMBERS = count()
+
+
+@pytest.fixture
+def url(server):
+    return f"dqlite://{server.endpoints[0]}/interrupted{next(NUMBERS)}?create=true"
+
+
+@pytest.fixture
+def connection(url):
+    with closing(dqlite_py.connect(url)) as opened:
+        opened.execute("CREATE TABLE t(a)")
+        yield opened
+
+
+def committed(url):
+    with closing(dqlite_py.connect(url)) as other:
+        return [value for (value,) in other.execute("SELECT a FROM t")]
+
+
+@contextmanager
+def stalled(server):
+    server.members[0].pause()
+    try:
+        yield
+    finally:
+        server.members[0].resume()
+
+
+@contextmanager
+def timing_out(server):
+    """Stall the server, and expect the TimeoutError of a signal handler from the block."""
+
+    def handler(*_):
+        raise TimeoutError("the application's")
+
+    previous = signal.signal(signal.SIGUSR1, handler)
+    timer = threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    try:
+        with stalled(server), pytest.raises(TimeoutError, match="the application's"):
+            timer.start()
+            yield
+    finally:
+        timer.cancel()
+        timer.join()
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_a_timeout_while_a_large_statement_is_sent_aborts_the_transaction(server, url, connection):
+    async def scene():
+        async with dqlite_py.aconnect(url) as own:
+            await own.execute("INSERT INTO t VALUES (1)")
+            with stalled(server), pytest.raises(TimeoutError):
+                await asyncio.wait_for(own.execute("SELECT ?", (bytes(1_400_000),)), 0.1)
+            with pytest.raises(dqlite_py.TransactionLost):
+                await own.execute("SELECT a FROM t")
+            with pytest.raises(dqlite_py.TransactionLost):
+                await own.commit()
+            await own.rollback()
+
+    asyncio.run(scene())
+    assert connection.execute("SELECT a FROM t").fetchall() == []
+
+
+def test_an_interrupted_commit_is_completed_by_the_next_one(server, url, connection):
+    connection.execute("INSERT INTO t VALUES (1)")
+    with timing_out(server):
+        connection.commit()
+    assert connection.in_transaction
+    with pytest.raises(dqlite_py.OutcomeUnknown, match=r"commit\(\)"):
+        connection.execute("INSERT INTO t VALUES (2)")
+    connection.commit()
+    assert committed(url) == [1]
+
+
+def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed(url, connection, monkeypatch):
+    def interrupt(_result):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(session, "last_change_count", interrupt)  # called after each response
+        connection.executemany("INSERT INTO t VALUES (?)", [(bytes(600_000),)] * 2)
+    with pytest.raises(dqlite_py.TransactionLost):
+        connection.commit()
+    assert committed(url) == []
+
+
+def test_a_block_whose_commit_is_interrupted_leaves_no_transaction(server, connection):
+    connection.execute("INSERT INTO t VALUES (1)")
+    with timing_out(server), connection:
+        pass
+    assert not connection.in_transaction
+
+
+def test_a_timeout_of_a_signal_handler_is_not_taken_for_a_network_failure(server, url, connection):
+    assert connection.execute("SELECT ?", (1,)).fetchall() == [(1,)]
+    with timing_out(server):
+        connection.execute("SELECT ?", (2,))
+    with timing_out(server):
+        dqlite_py.connect(url)
+    assert connection.execute("SELECT ?", (3,)).fetchall() == [(3,)]
+
+
+@pytest.mark.parametrize("level", ["DEFERRED", None])
+@pytest.mark.parametrize("arrives_first", [True, False])
+def test_an_interrupted_write_cannot_overtake_the_next_one(url, connection, monkeypatch, level, arrives_first):
+    """The request is held back, as a stalled server would do, and delivered later."""
+    held = []
+
+    async def hold(_wire, _method, request, *_):
+        held.append(request)
+        raise KeyboardInterrupt
+
+    def deliver():
+        with closing(dqlite_py.connect(url)) as other:
+            run_blocking(other.session.servers.call_unary(EXECUTE_RPC, held[0], Idempotency.KEYED))
+
+    connection.isolation_level = None
+    connection.execute("INSERT INTO t VALUES ('initial')")
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(grpc_transport.GrpcTransport, "call_unary", hold)
+        connection.execute("UPDATE t SET a = 'interrupted'")
+    if arrives_first:
+        deliver()
+    connection.isolation_level = level
+    with connection:
+        connection.execute("UPDATE t SET a = 'next'")
+    if not arrives_first:
+        with pytest.raises(dqlite_py.DatabaseError, match="idempotency key"):
+            deliver()
+    assert committed(url) == ["next"]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_response_to_another_request_is_an_error(url, connection, commits):
+    connection.execute("INSERT INTO t VALUES (1)")
+    stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"), sequence=99)
+    run_blocking(connection.session._transaction._stream.send(stale))
+    with pytest.raises(dqlite_py.OperationalError, match="another request"):
+        connection.commit() if commits else connection.execute("SELECT 'own'")
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_an_unread_response_is_an_error_on_a_server_without_sequence_numbers(commits):
+    with FakeSql() as fake, closing(dqlite_py.connect(fake.url())) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"))
+        run_blocking(connection.session._transaction.send(stale))
+        with pytest.raises(dqlite_py.TransactionLost, match="was interrupted"):
+            connection.commit() if commits else connection.execute("SELECT 'own'")
+
+
+def test_an_interrupted_read_in_the_callers_thread_leaves_the_members_readers_usable(member):
+    """A leaked reader would keep the member from stopping; an open snapshot would be stale."""
+    settings = {"create": True, "autocommit": True, "consistency": "local"}
+    with closing(member.connect("direct", **settings)) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        connection.executemany("INSERT INTO t VALUES (?)", [(0,)] * 300)
+        tracebacks = []  # an application may keep them, and with them the driver's cursors
+        for point in count():
+            injector = SignalAnywhere(point, KeyboardInterrupt)
+            try:
+                injector.armed(lambda: connection.execute("SELECT a FROM t").fetchall())
+                break
+            except KeyboardInterrupt as error:
+                tracebacks.append(error)
+        assert len(tracebacks) > 20
+        connection.execute("UPDATE t SET a = 1")
+        connection.create_function("here", 1, int)  # only a read in this thread can call it
+        for _ in range(20):
+            assert connection.execute("SELECT here(sum(a)) FROM t").fetchall() == [(300,)]
+        run_blocking(admin.drop_database(connection.session.servers, "direct"))

@@ -1,0 +1,1 @@
+"""Clients and workloads for the protocols of a server."""

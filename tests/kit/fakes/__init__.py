@@ -1,0 +1,1 @@
+"""In-process substitutes for the layers below the code under test."""

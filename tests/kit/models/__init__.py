@@ -1,0 +1,1 @@
+"""Reference models, and generators of the random input that they are compared on."""

@@ -1,0 +1,41 @@
+"""A member that joins a simulated cluster, with a disk that holds only the member list."""
+
+from __future__ import annotations
+
+from dqlite_py.journal import manifest as manifests
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.startup import joining_manifest
+from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_STORAGE, SimCluster, SimReplica
+
+
+class JoiningReplica(SimReplica):
+    """A simulated replica that takes the identity which the cluster assigned in ``record``."""
+
+    def __init__(self, cluster: SimCluster, record: Member, members: tuple[Member, ...]) -> None:
+        super().__init__(cluster, len(cluster.members) + 1)
+        self.number = record.id
+        datadir = DataDir.open(self.disk, self.path)
+        manifest = joining_manifest(CLUSTER_ID, members)
+        self.disk.mkdir(datadir.generation_path(1))
+        manifests.store(self.disk, self.path, manifest)
+        RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
+        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
+        datadir.close()
+
+
+def peer_url(ordinal: int) -> str:
+    return f"http://n{ordinal}:2380"
+
+
+async def join(cluster: SimCluster, through: SimReplica, kind: type[JoiningReplica] = JoiningReplica) -> JoiningReplica:
+    """Add a learner through a member and start it; it is the cluster's newest member."""
+    ordinal = len(cluster.members) + 1
+    record = await through.replica.add_member(
+        [peer_url(ordinal)], is_learner=True, name=f"n{ordinal}", token_id="token"
+    )
+    joiner = kind(cluster, record, tuple(through.replica.members()))
+    cluster.members.append(joiner)
+    await joiner.start()
+    return joiner

@@ -1,0 +1,217 @@
+"""A damaged page on one member of a real cluster, as described in docs/disaster-recovery.md."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from dqlite_py.cli.main import main
+from dqlite_py.journal import base_index
+from dqlite_py.journal.checksum_file import ChecksumFile
+from dqlite_py.system.disk import OsDisk
+from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Dqlite, Options
+from tests.kit.check import check
+from tests.kit.clients.scraping import scrape
+
+pytestmark = pytest.mark.process
+
+PUTS = 150
+PAGE_BYTES = 4096
+SHOP = """
+    CREATE TABLE item (name); INSERT INTO item VALUES ('7 7 7 7 7 7');
+    CREATE TABLE visit (day); INSERT INTO visit VALUES (1);
+"""
+
+
+def value(number: int) -> bytes:
+    return b"%d " % number * 100
+
+
+def file_of(server: ServerProcess, ending: str, database: str = "etcd") -> Path:
+    (path,) = (server.address.data_dir / "db").glob(f"*/{database}.{ending}")
+    return path
+
+
+def damage(server: ServerProcess, database: str = "etcd") -> int:
+    """Stop a server, flip a bit of a value in its database file, and return the page number.
+
+    A checkpoint comes first, because pages that are replayed from the log are not read from the
+    file.
+    """
+    check(server.client, checkpoint=True)
+    assert server.terminate() == 0
+    path = file_of(server, "sqlite", database)
+    content = bytearray(path.read_bytes())
+    offset = content.index(b"7 7 7 7 7 ")
+    content[offset] ^= 1
+    path.write_bytes(content)
+    return offset // PAGE_BYTES + 1
+
+
+def kept(server: ServerProcess) -> list[Path]:
+    return list((server.address.data_dir / "damaged").glob("*"))
+
+
+@pytest.mark.parametrize("leads", [pytest.param(False, marks=pytest.mark.long), True], ids=["follower", "leader"])
+def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, leads: bool) -> None:
+    options = Options(snapshot_count=40)
+    with Cluster(Dqlite(), size=3, options=options, directory=tmp_path) as cluster:
+        cluster.start()
+        for number in range(PUTS):
+            cluster.wait_leader().client.put(b"key %d" % number, value(number))
+        cluster.wait_same_revision()
+        leader = cluster.wait_leader()
+        victim = leader if leads else next(one for one in cluster.members if one is not leader)
+        page = damage(victim)
+        victim.start()
+        found = {pair.key: pair.value for pair in victim.client.prefix(b"key ").kvs}
+        assert found == {b"key %d" % number: value(number) for number in range(PUTS)}
+        eventually(lambda: kept(victim), "the damaged file is kept", timeout_s=30.0)
+        log = victim.log()
+        (told,) = [line for line in log.splitlines() if b"database file damaged" in line]
+        assert b"etcd.sqlite" in told
+        assert b"%d" % page in told
+        victim.wait_log(b"database file replaced")
+        cluster.wait_leader().client.put(b"after", b"1")
+        cluster.wait_same_revision()
+        assert victim.client.get(b"after") == b"1"
+        checked = "dqlite_pages_checked_timestamp_seconds"
+        eventually(lambda: scrape(victim).of(checked), "a look at all pages", timeout_s=60.0)
+        seen = scrape(victim)
+        assert seen.of("dqlite_damaged_pages_total") == 1
+        assert seen.of("dqlite_database_files_replaced_total") == 1
+        assert seen.of("dqlite_pages_checked_total") >= 10
+
+
+def test_a_single_server_with_a_damaged_page_exits_with_the_remedy(tmp_path: Path) -> None:
+    options = Options(snapshot_count=40)
+    with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as cluster:
+        (server,) = cluster.start().members
+        for number in range(PUTS):
+            server.client.put(b"key %d" % number, value(number))
+        damage(server)
+        server.start(wait=False)
+        with pytest.raises(Exception):  # noqa: B017  whatever the client makes of the end
+            server.wait_ready()
+            server.client.prefix(b"key ")
+        assert server.wait_exit() == 1
+        line = server.log().splitlines()[-1]
+        assert b"etcd.sqlite is damaged" in line
+        assert b"restore the cluster from a snapshot" in line
+
+
+@pytest.mark.parametrize(
+    ("damaged", "done"),
+    [(["sums"], b"restored from"), (["sums", "sums-copy"], b"recomputed")],
+)
+def test_a_single_server_logs_damaged_checksums_and_continues(damaged: list[str], done: bytes, tmp_path: Path) -> None:
+    with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:
+        (server,) = cluster.start().members
+        server.client.put(b"key", b"1")
+        check(server.client, checkpoint=True)
+        assert server.terminate() == 0
+        for ending in damaged:
+            path = file_of(server, ending)
+            content = bytearray(path.read_bytes())
+            content[30] ^= 1
+            path.write_bytes(content)
+        server.start()
+        assert server.client.get(b"key") == b"1"
+        server.client.put(b"key", b"2")
+        log = server.log().splitlines()
+        (told,) = [line for line in log if b"checksums of a database file damaged" in line]
+        assert done in told
+        assert b"etcd.sqlite" in told
+
+
+@pytest.mark.parametrize("asked", ["read", "dump", "dump of the table", "snapshot"])
+def test_a_request_that_needs_a_damaged_page_gets_the_reason(
+    asked: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = Options(extra=("--page-check-rate=0",))
+    with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as cluster:
+        (server,) = cluster.start().members
+        endpoint = ["--endpoints", server.address.client]
+        assert main(["sql", "shop", "--create", "-c", SHOP, *endpoint]) == 0
+        damage(server, "shop-*")
+        server.start()
+        assert main(["sql", "shop", "-m", "csv", "-c", "SELECT * FROM visit", *endpoint]) == 0
+        assert main(["sql", "shop", "-c", ".dump visit", *endpoint]) == 0
+        made = 'CREATE TABLE visit (day);\nINSERT INTO "visit"("day") VALUES(1);\n'
+        assert capsys.readouterr().out == f"day\n1\n{made}"
+        commands = {
+            "read": ["sql", "shop", "-c", "SELECT * FROM item"],
+            "dump": ["sql", "shop", "-c", ".dump"],
+            "dump of the table": ["sql", "shop", "-c", ".dump item"],
+            "snapshot": ["snapshot", "save", str(tmp_path / "saved.zip")],
+        }
+        assert main([*commands[asked], *endpoint]) == 1
+        (reason,) = capsys.readouterr().err.splitlines()
+        assert "damaged" in reason
+        assert "docs/disaster-recovery.md" in reason
+        assert server.wait_exit() == 1
+        assert b"Traceback" not in server.log()
+        assert b"internal error while handling" not in server.log()
+
+
+def test_a_snapshot_succeeds_once_the_damaged_file_is_replaced(tmp_path: Path) -> None:
+    options = Options(extra=("--page-check-rate=0",))
+    with Cluster(Dqlite(), size=3, options=options, directory=tmp_path) as cluster:
+        victim = cluster.start().members[0]
+        endpoint = ["--endpoints", victim.address.client]
+        assert main(["sql", "shop", "--create", "-c", SHOP, *endpoint]) == 0
+        cluster.wait_same_revision()
+        damage(victim, "shop-*")
+        victim.start()
+        assert main(["snapshot", "save", str(tmp_path / "saved.zip"), *endpoint]) == 0
+        assert b"database file damaged" in victim.log()
+        assert b"internal error while handling" not in victim.log()
+
+
+def all_summed(server: ServerProcess) -> bool:
+    """Return whether every page of the etcd database has a checksum on disk."""
+    path, disk = file_of(server, "sqlite"), OsDisk()
+    base = base_index.load(disk, str(path.with_suffix(".base")))
+    assert base is not None
+    with TemporaryDirectory() as folder:  # loading repairs the files, so work on copies
+        for name in ("etcd.sums", "etcd.sums-copy"):
+            with suppress(FileNotFoundError):
+                shutil.copy(path.with_name(name), folder)
+        sums = ChecksumFile(disk, f"{folder}/etcd.sums").load(base)
+    pages = path.stat().st_size // PAGE_BYTES
+    return sums is not None and len(sums) >= pages and 0 not in sums
+
+
+def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) -> None:
+    released = released_server()
+    with Cluster(released, options=Options(snapshot_count=40), directory=tmp_path) as cluster:
+        cluster.start()
+        member, numbers = cluster.members[0], iter(range(10_000))
+
+        def put_some() -> None:
+            for _ in range(PUTS):
+                cluster.wait_leader().client.put(b"key %d" % next(numbers), b"x" * 500)
+            cluster.wait_same_revision()
+
+        def upgrade() -> None:
+            restart_as(cluster, member, CURRENT_SERVER)
+            # Pages that were replayed from the log get checksums when a checkpoint writes them.
+            check(member.client, checkpoint=True)
+            eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
+
+        put_some()
+        upgrade()
+        put_some()
+        restart_as(cluster, member, released)
+        put_some()  # the release does not update the checksums of these pages
+        upgrade()
+        found = {pair.key for pair in member.client.prefix(b"key ").kvs}
+        assert len(found) == next(numbers) == 3 * PUTS
+        assert b"damaged" not in member.log()
+        assert not kept(member)

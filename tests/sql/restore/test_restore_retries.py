@@ -1,0 +1,29 @@
+"""The driver's response to a restore whose commit is not acknowledged."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import dqlite_py
+from dqlite_py.client.restore import MAX_ATTEMPTS
+from tests.kit.fakes.sql import FakeSql
+from tests.sql.restore.files import create_database_file
+
+
+@pytest.mark.parametrize("lost_responses", [MAX_ATTEMPTS - 1, MAX_ATTEMPTS])
+def test_a_restore_is_repeated_and_then_reported_as_unknown(lost_responses: int, tmp_path: Path) -> None:
+    path = tmp_path / "file.db"
+    create_database_file(path, "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    with FakeSql() as service, closing(dqlite_py.connect(service.url())) as connection:
+        for _ in range(lost_responses):
+            service.fail_next("Restore", done=True)
+        if lost_responses < MAX_ATTEMPTS:
+            connection.restore(path)
+        else:
+            with pytest.raises(dqlite_py.client.OutcomeUnknown):
+                connection.restore(path)
+        assert service.calls.count("Restore") == MAX_ATTEMPTS
+        assert connection.execute("SELECT a FROM t").fetchall() == [(1,)]

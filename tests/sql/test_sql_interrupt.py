@@ -1,0 +1,94 @@
+"""An interrupted or abandoned statement ends, so that other clients can write."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from queue import Queue
+from typing import Any
+
+import grpc
+import pytest
+
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
+from harness.processes import Cluster, eventually
+from tests.kit.clients.sql_client import SERVICE, SqlClient
+from tests.kit.simulation.sql_cluster import statement
+from tests.sql.test_sql_limits import ENDLESS
+
+pytestmark = pytest.mark.process
+
+NAME = "app"
+READS = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT count(*) FROM r"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(size=2) as members:
+        members.start()
+        with closing(SqlClient(members.endpoints[0])) as client:
+            client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
+            assert not client.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
+        yield members
+
+
+def interrupted(clients: list[SqlClient], key: str, running: Future[Any]) -> Any:
+    """Interrupt the request with ``key`` repeatedly until it ends; it may not have begun yet."""
+    request = pb.InterruptRequest(database=NAME, idempotency_key=key)
+
+    def ended() -> bool:
+        for client in clients:
+            client.call("Interrupt", request)
+        return running.done()
+
+    eventually(ended, "the end of the statement")
+    return running.result()
+
+
+def test_a_request_is_interrupted_by_its_key_through_any_member(cluster: Cluster) -> None:
+    clients = [SqlClient(endpoint) for endpoint in cluster.endpoints]
+    for number, client in enumerate(clients):
+        key = f"0:{number}"
+        request = pb.ExecuteRequest(database=NAME, statements=[statement(ENDLESS)], idempotency_key=key)
+        with ThreadPoolExecutor(1) as thread:
+            running = thread.submit(client.call, "Execute", request)
+            answer = interrupted(clients, key, running)
+        assert (answer.error.code, answer.error.message) == (SQLITE_INTERRUPT, "interrupted")
+        assert not client.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
+    for client in clients:
+        client.close()
+
+
+def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
+    clients = [SqlClient(endpoint) for endpoint in cluster.endpoints]
+    begin = pb.TransactRequest.Begin(database=NAME, idempotency_key="0:talk")
+    asked: Queue[pb.TransactRequest | None] = Queue()
+    answers = clients[0].transact(iter(asked.get, None))
+    asked.put(pb.TransactRequest(begin=begin))
+    assert next(answers).open
+    for sql, goes_on in ((READS, True), ("SELECT 1", True), (ENDLESS, False)):
+        asked.put(pb.TransactRequest(execute=statement(sql)))
+        with ThreadPoolExecutor(1) as thread:
+            running = thread.submit(next, answers)
+            if sql == "SELECT 1":
+                # The earlier interrupt does not carry over.
+                assert not running.result().HasField("error")
+                continue
+            answer = interrupted(clients, "0:talk", running)
+        assert (answer.error.message, answer.open) == ("interrupted", goes_on)
+    asked.put(None)
+    for client in clients:
+        client.close()
+
+
+def test_a_request_whose_client_disconnects_does_not_block_other_writers(cluster: Cluster) -> None:
+    request = pb.ExecuteRequest(database=NAME, statements=[statement(ENDLESS)], idempotency_key="0:gone")
+    for endpoint in cluster.endpoints:
+        with grpc.insecure_channel(endpoint) as channel:
+            call = channel.unary_unary(f"/{SERVICE.full_name}/Execute")
+            with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
+                call(request.SerializeToString(), timeout=0.5)
+        with closing(SqlClient(endpoint)) as client:
+            assert not client.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code

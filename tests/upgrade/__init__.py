@@ -1,0 +1,1 @@
+"""The released versions beside this one: their members, files and drivers."""
