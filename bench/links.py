@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.failures import CannotMeasure
+from harness import REPOSITORY
 from harness.machines import Machine, Machines, why_namespaces_unavailable
 from harness.slow_links import SlowLinks, why_no_slow_links
 
@@ -24,7 +25,6 @@ Result = dict[str, Any]
 CONCURRENCIES: Final = (1, 64)
 DELAYED_CLUSTER_SIZE: Final = 3  # the cluster size at which the round-trip time is varied
 ELECTION_TIMEOUT_S: Final = 60.0
-_REPOSITORY: Final = Path(__file__).parents[1]
 _IS_LEADER_METRIC: Final = "etcd_server_is_leader 1"
 
 
@@ -55,7 +55,7 @@ def _leader(machines: Machines) -> Machine:
 
 def _puts(machine: Machine, concurrency: int, seconds: float) -> Result:
     done = machine.run(
-        f"cd {shlex.quote(str(_REPOSITORY))} && python -m bench.load --endpoints 127.0.0.1:2379"
+        f"cd {shlex.quote(str(REPOSITORY))} && python -m bench.load --endpoints 127.0.0.1:2379"
         f" --concurrency {concurrency} --seconds {seconds} --warmup 0.5"
     )
     if done.returncode:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.failures import CannotMeasure
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from harness.products import (
     NEWER_ETCD,
     OLDER_ETCD,

@@ -33,7 +33,8 @@ from bench.kubernetes_cluster import Objects, generator_program, load_generator,
 from bench.measure import TICKS_PER_S, run_load
 from bench.scenarios import WARM_UP_CALLS, WARM_UP_S, fill, leader_first
 from bench.wire import WRITES
-from harness.processes import REPOSITORY, Cluster, ServerProcess
+from harness import REPOSITORY
+from harness.processes import Cluster, ServerProcess
 from harness.products import Product
 
 Result = dict[str, Any]

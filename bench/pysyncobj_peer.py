@@ -16,11 +16,11 @@ import tempfile
 import threading
 import time
 from itertools import islice
-from pathlib import Path
 
 from bench.failures import CannotMeasure
 from bench.load import summarize_latencies
 from bench.wire import VALUE_BYTES
+from harness import REPOSITORY
 from harness.ports import free_ports
 
 READY_TIMEOUT_S = 20.0
@@ -109,7 +109,7 @@ def measure(concurrency: int, seconds: float) -> dict[str, float]:
                 ],
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                cwd=Path(__file__).resolve().parent.parent,
+                cwd=REPOSITORY,
             )
             for node in range(3)
         ]

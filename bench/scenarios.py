@@ -23,9 +23,10 @@ from bench.failures import CannotMeasure, Violation
 from bench.measure import GRACE_S, idle_cpu_percent, rss_mb, run_load
 from bench.wire import KEY_COUNT, VALUE_BYTES, WRITES, rotating_key
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness import REPOSITORY
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.etcdctl import command
-from harness.processes import REPOSITORY, Cluster, ServerProcess, WaitTimeout, run
+from harness.processes import Cluster, ServerProcess, WaitTimeout, run
 from harness.products import Product
 from harness.toolchains import NotBuilt
 

@@ -19,7 +19,7 @@ from typing import IO, Any, TypeVar
 import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness import starter
+from harness import REPOSITORY, starter
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.ports import free_ports
 from harness.products import READY_TEXT, TOKEN, Address, Dqlite, Options, Product
@@ -30,7 +30,6 @@ T = TypeVar("T")
 POLL_S = 0.02
 START_TIMEOUT_S = 120.0  # a start takes a second, or a minute on a loaded machine
 STOP_TIMEOUT_S = 10.0
-REPOSITORY = Path(__file__).resolve().parents[1]
 
 
 class WaitTimeout(AssertionError):

@@ -20,8 +20,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.cluster.ca_rotation import ROTATION_STEPS
 from dqlite_py.cluster.certificates import write_certificates
 from dqlite_py.pb import rpc_pb2
-from harness.client import RpcFailed
-from harness.etcd_client import EtcdClient
+from harness.etcd_client import EtcdClient, RpcFailed
 from harness.processes import ServerProcess, addresses
 from harness.products import Address, Dqlite, Options, Product
 from harness.tls_servers import under_https

@@ -18,9 +18,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from types import TracebackType
 from typing import Final, NamedTuple
+
+from harness import REPOSITORY
 
 _TUNSETIFF: Final = 0x400454CA
 _PACKETS_ONLY: Final = 0x0001 | 0x1000  # IFF_TUN without a header before each packet
@@ -56,7 +57,7 @@ class SlowLinks:
 
     def __enter__(self) -> SlowLinks:
         self._process = subprocess.Popen(
-            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[1]
+            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=REPOSITORY
         )
         self._heard()
         return self

@@ -20,10 +20,10 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import IO, Final, NoReturn
 
-ROOT: Final = Path(__file__).resolve().parents[1]
+from harness import REPOSITORY
+
 PROGRAM: Final = [sys.executable, "-m", "dqlite_py", "server"]
 MAX_REQUEST_BYTES: Final = 1 << 20  # of a command line and an environment
 OPEN_FILES: Final = 1024
@@ -91,7 +91,7 @@ class ForkServer:
                 [sys.executable, "-m", "harness.starter", str(theirs.fileno())],
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
-                cwd=ROOT,
+                cwd=REPOSITORY,
             )
         HELD_DESCRIPTORS.add(self._socket.fileno())
 
@@ -113,7 +113,7 @@ class ForkServer:
 def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | ForkedProcess:
     """Start a process whose output goes to ``log``, by forking if possible."""
     if not _may_fork(command, os.environ):
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY)
     return _starter().start(command, log.fileno())
 
 

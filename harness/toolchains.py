@@ -1,8 +1,11 @@
-"""Programs in other languages that tests run, built from package registries into a cache.
+"""Programs in other languages, built from package registries into a cache.
 
 The cache is outside the repository, in ``DQLITE_PY_TEST_CACHE`` or ``~/.cache/dqlite-py-tests``. A
 build is named by a digest of its sources, so a change triggers a rebuild. It is made in a temporary
 directory and then renamed, so an interrupted build is never used.
+
+Each function takes the sources as a relative name, ``sources``, below the caller's directory
+``beside``. Only the relative name is part of a build's name, so that directory can move.
 """
 
 from __future__ import annotations
@@ -17,7 +20,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 BUILD_TIMEOUT_S = 3600.0  # k3s took most of it on a busy machine with two cores
-INTEROP = Path(__file__).resolve().parents[1] / "tests" / "interop"
 
 
 class NotBuilt(Exception):
@@ -37,10 +39,10 @@ def cache() -> Path:
     return Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
 
 
-def go_program(sources: str, package: str, *, build: bool, tags: str = "", beside: Path = INTEROP) -> Path:
-    """Return the binary of ``package``, as the module in ``sources`` (below ``beside``) pins it.
+def go_program(sources: str, package: str, *, build: bool, tags: str = "", beside: Path) -> Path:
+    """Return the binary of ``package``, as the Go module in ``sources`` pins it.
 
-    ``tags`` are build tags, separated by commas; the cache does not tell them apart.
+    ``tags`` are build tags, separated by commas; the cache does not distinguish them.
     Raises NotBuilt when go is missing, or it is not in the cache and ``build`` is false.
     """
 
@@ -51,8 +53,8 @@ def go_program(sources: str, package: str, *, build: bool, tags: str = "", besid
     return built("go", sources, package, make, build=build, beside=beside) / "program"
 
 
-def node_folder(sources: str, *, build: bool) -> Path:
-    """Return a copy of ``sources`` (below tests/interop) with its node_modules.
+def node_folder(sources: str, *, build: bool, beside: Path) -> Path:
+    """Return a copy of ``sources`` with its node_modules.
 
     Raises NotBuilt when node is missing, or it is not in the cache and ``build`` is false.
     """
@@ -60,10 +62,10 @@ def node_folder(sources: str, *, build: bool) -> Path:
     def make(folder: Path) -> None:
         _run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"], folder, dict(os.environ))
 
-    return built("node", sources, "", make, build=build)
+    return built("node", sources, "", make, build=build, beside=beside)
 
 
-def python_packages(sources: str) -> Path:
+def python_packages(sources: str, *, beside: Path) -> Path:
     """Return a directory with exactly the packages in the requirements.txt of ``sources``.
 
     Raises NotBuilt with the reason if they cannot be installed.
@@ -71,17 +73,17 @@ def python_packages(sources: str) -> Path:
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     pip += ["--retries=2", "--timeout=10"]  # fail quickly without a network
     what = ["--no-deps", "--target", "packages", "--requirement", "requirements.txt"]
-    return _installed(sources, sys.executable, sys.version, [*pip, *what]) / "packages"
+    return _installed(sources, sys.executable, sys.version, [*pip, *what], beside) / "packages"
 
 
-def npm_packages(sources: str) -> Path:
+def npm_packages(sources: str, *, beside: Path) -> Path:
     """Return a copy of ``sources`` with the packages of its lock file installed.
 
     Raises NotBuilt with the reason if they cannot be installed.
     """
     command = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"]
     command += ["--fetch-retries=2", "--fetch-retry-mintimeout=500", "--fetch-timeout=30000"]
-    return _installed(sources, "npm", "", command)
+    return _installed(sources, "npm", "", command, beside)
 
 
 def conda_programs(package: str, version: str, *, build: bool) -> Path:
@@ -102,9 +104,7 @@ def conda_programs(package: str, version: str, *, build: bool) -> Path:
     return folder / "bin"
 
 
-def built(
-    tool: str, sources: str, package: str, make: Callable[[Path], None], *, build: bool, beside: Path = INTEROP
-) -> Path:
+def built(tool: str, sources: str, package: str, make: Callable[[Path], None], *, build: bool, beside: Path) -> Path:
     """Return the cached directory that ``make`` built from a copy of ``sources``.
 
     Raises NotBuilt if ``tool`` is missing, or if the build is not cached and ``build`` is false.
@@ -145,25 +145,25 @@ def _digest(origin: Path, package: str) -> str:
     return found.hexdigest()[:16]
 
 
-_not_to_be_had: dict[str, str] = {}  # failed installations are not retried
+_failed_installations: dict[str, str] = {}  # the reason for each; they are not retried
 
 
-def _installed(sources: str, tool: str, version: str, command: list[str]) -> Path:
+def _installed(sources: str, tool: str, version: str, command: list[str], beside: Path) -> Path:
     """Install packages from a registry. A failure raises NotBuilt, which skips the test."""
-    if sources in _not_to_be_had:
-        raise NotBuilt(_requirement_name(tool, sources), _not_to_be_had[sources])
+    if sources in _failed_installations:
+        raise NotBuilt(_requirement_name(tool, sources), _failed_installations[sources])
 
     def make(folder: Path) -> None:
         try:
             _run(command, folder, dict(os.environ))
         except (AssertionError, subprocess.TimeoutExpired) as error:
             lines = str(error).splitlines()[1:]
-            told = [line for line in lines if line.lower().startswith(("error", "npm error"))]
-            why = f"{sources} is not to be had from its registry: {' '.join(told[:1])}"
-            _not_to_be_had[sources] = why
+            errors = [line for line in lines if line.lower().startswith(("error", "npm error"))]
+            why = f"cannot install {sources} from its registry: {' '.join(errors[:1])}"
+            _failed_installations[sources] = why
             raise NotBuilt(_requirement_name(tool, sources), why) from None
 
-    return built(tool, sources, version, make, build=True)
+    return built(tool, sources, version, make, build=True, beside=beside)
 
 
 def _run(command: list[str], folder: Path, env: dict[str, str]) -> None:

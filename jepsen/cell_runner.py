@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
 
-from jepsen.run import CANNOT_RUN_EXIT, OUTCOME_FILE, REPOSITORY, Options
+from harness import REPOSITORY
+from jepsen.run import CANNOT_RUN_EXIT, OUTCOME_FILE, Options
 
 GRACE_PERIOD_S = 300.0
 """How long a cell may exceed its time limit, for startup, recovery, final reads and checking."""

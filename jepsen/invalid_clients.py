@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.history import HistoryWriter
 from jepsen.nodes.certificates import Certificates

@@ -19,6 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from harness import REPOSITORY
 from harness.ledger import ResourceLedger
 from jepsen.availability import availability, operation_counts
 from jepsen.checkers.result import Result
@@ -38,7 +39,6 @@ from jepsen.workloads import find_workload, under_tls
 from jepsen.workloads.session import Session
 from jepsen.workloads.workload import RunSize, Workload
 
-REPOSITORY = Path(__file__).resolve().parent.parent
 RESULTS = "JEPSEN_RESULTS"
 OUTCOME_FILE = "outcome.json"
 CANNOT_RUN_EXIT = 3

@@ -16,7 +16,7 @@ from packaging.version import Version
 import dqlite_py
 from dqlite_py import client
 from dqlite_py.version import PRODUCT_VERSION, RELEASE
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.kit.requirements import require_module
 
 # mypy reports an error where a comment expects one that does not occur.

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import RpcFailed
+from harness import REPOSITORY
+from harness.etcd_client import RpcFailed
 from jepsen.checkers.rewind import FILLED
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.backups import COMMAND_TIMEOUT_S, DIRECTORY
 from jepsen.nodes.node_setup import NemesisNeeds, free_bytes
-from jepsen.nodes.process import REPOSITORY
 
 DATABASE = "churn"
 ROW_BYTES = 1_000_000

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.nemesis.kill import KillOne
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.cluster import Cluster

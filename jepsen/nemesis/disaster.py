@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness import REPOSITORY
+from harness.etcd_client import RpcFailed
 from jepsen.checkers.prefix import CUT
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.net.partitions import isolated
 from jepsen.nodes.cluster import STATUS_TIMEOUT_S
 from jepsen.nodes.node_setup import NemesisNeeds
-from jepsen.nodes.process import REPOSITORY, NodeProcess, NotReady
+from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import SECRET
 
 COMMAND_S = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis
 
 MOVE_TIMEOUT_S = 3.0

@@ -16,8 +16,9 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any
 
+from harness import REPOSITORY
 from jepsen.nodes.address import Address
-from jepsen.nodes.process import REPOSITORY, NotReady
+from jepsen.nodes.process import NotReady
 from jepsen.nodes.products import Product
 
 DIRECTORY = "backups"

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from jepsen.net.network import Network
 from jepsen.nodes.process import NodeProcess, NotReady

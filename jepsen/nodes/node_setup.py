@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from harness import released
-from harness.client import Login
+from harness.etcd_client import Login
 from harness.ledger import ResourceLedger
 from harness.preload import NoCompiler, compile_library
 from jepsen.nodes import backups

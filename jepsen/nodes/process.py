@@ -14,7 +14,8 @@ from pathlib import Path
 
 import grpc
 
-from harness.client import EtcdClient, Login, RpcFailed
+from harness import REPOSITORY
+from harness.etcd_client import EtcdClient, Login, RpcFailed
 from harness.ledger import ResourceLedger
 from jepsen.nodes.address import Address
 
@@ -22,7 +23,6 @@ READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 10.0
 POLL_S = 0.03
 LOG_TAIL_BYTES = 3000
-REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 class NotReady(Exception):

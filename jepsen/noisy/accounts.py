@@ -11,7 +11,7 @@ import dqlite_py
 from dqlite_py.pb import auth_pb2 as auth
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, Login, RpcFailed, prefix_end
+from harness.etcd_client import EtcdClient, Login, RpcFailed, prefix_end
 
 PASSWORD = "secret"
 ROOT = Login("root", PASSWORD)

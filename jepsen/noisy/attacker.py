@@ -16,7 +16,7 @@ from contextlib import closing
 from random import Random
 from typing import Any
 
-from harness.client import Login
+from harness.etcd_client import Login
 from jepsen.noisy import floods, phases, sessions
 from jepsen.noisy.accounts import GUEST, PASSWORD, READER, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.child import messages, respond

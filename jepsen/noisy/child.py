@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Self
 
+from harness import REPOSITORY
 from harness.ledger import ResourceLedger
-from jepsen.run import REPOSITORY
 
 RESPONSE_TIMEOUT_S = 120.0
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 
-from harness.client import Login, RpcFailed
+from harness.etcd_client import Login, RpcFailed
 from jepsen.noisy.accounts import ARCHIVE, GUEST, PASSWORD, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.senders import OK, Send, basic_authorization, http_call
 

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient, Login, RpcFailed, prefix_end
+from harness.etcd_client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.history import INFO, OK
 from jepsen.noisy.accounts import KUBERNETES, REGISTRY, ROOT, etcd_client
 from jepsen.noisy.child import messages

@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from random import Random
 from typing import Any
 
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.history import OK, HistoryWriter
 from jepsen.noisy.child import messages, respond
 from jepsen.workloads.outcome import classify

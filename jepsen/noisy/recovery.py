@@ -9,7 +9,7 @@ from functools import partial
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, Login, RpcFailed
+from harness.etcd_client import EtcdClient, Login, RpcFailed
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import PASSWORD, TIMEOUT_S, create_database, etcd_client, execute
 from jepsen.noisy.kubernetes import LEASE_TTL_S

@@ -16,7 +16,7 @@ from http.client import HTTPConnection, HTTPException
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.noisy.accounts import PASSWORD, TIMEOUT_S, connect, etcd_client
 from jepsen.noisy.phases import BACKUP, DRIVER, GRPC, HTTP, Attack
 

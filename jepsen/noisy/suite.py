@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness import REPOSITORY
+from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from jepsen.checkers.set_full import check_sets
 from jepsen.checkers.watches import check_watches
@@ -32,7 +33,7 @@ from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.recovery import NotRecovered, recover
 from jepsen.noisy.report import latencies
 from jepsen.noisy.sandbox import PrivateLoopback
-from jepsen.run import OUTCOME_FILE, REPOSITORY, copy_logs, last_commit, results_directory, verdict
+from jepsen.run import OUTCOME_FILE, copy_logs, last_commit, results_directory, verdict
 
 MEMBERS = 3
 TENANT_RATE_PER_S = 10.0

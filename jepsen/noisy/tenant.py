@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import dqlite_py
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.noisy.accounts import TENANT, connect
 from jepsen.noisy.child import messages
 from jepsen.noisy.load import TIMEOUT_S, Load, Step

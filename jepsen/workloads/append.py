@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

@@ -16,7 +16,7 @@ from typing import Any
 
 from dqlite_py.pb import auth_pb2 as auth
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient, Login, RpcFailed, prefix_end
+from harness.etcd_client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NO_LOGIN, ROOT, check_permissions
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

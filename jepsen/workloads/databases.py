@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.databases import check_databases
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

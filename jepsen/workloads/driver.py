@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 
 import dqlite_py
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.nodes.cluster import Cluster
 from jepsen.workloads.session import RECONNECT_DELAY_S, Aborted, Session
 

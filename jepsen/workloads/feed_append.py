@@ -15,7 +15,7 @@ from typing import Any
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.workloads import driver
 from jepsen.workloads.session import Reply, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, StatementRefused, statement

@@ -22,7 +22,7 @@ import msgpack
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.resumed_feeds import check_resumed_feeds
 from jepsen.history import Event, Operation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.workloads.hrana_database import HranaDatabase
 from jepsen.workloads.session import Reply, Session
 from jepsen.workloads.sql_append import Micro, SqlAppends

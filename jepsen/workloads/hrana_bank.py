@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.nodes.process import NodeProcess
 from jepsen.workloads.hrana_database import HranaDatabase
 from jepsen.workloads.session import Reply, Session

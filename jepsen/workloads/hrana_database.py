@@ -17,7 +17,7 @@ from http.client import HTTPException
 from typing import Any, Final, TypeVar
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.workloads.http_database import HttpDatabase
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
 from jepsen.workloads.sql import TRANSACTION_S, Rows, Run, StatementRefused, statement, to_python

@@ -17,7 +17,7 @@ from http.client import HTTPException
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, SharedDatabase, to_python
 

@@ -18,7 +18,7 @@ from typing import Any
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.locks import check_locks
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

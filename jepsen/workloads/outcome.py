@@ -7,7 +7,7 @@ before it was proposed.
 
 from __future__ import annotations
 
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.history import FAIL, INFO
 
 NEVER_SENT = ("failed to connect to all addresses", "connection attempt timed out before")

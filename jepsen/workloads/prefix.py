@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.prefix import check_prefix
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

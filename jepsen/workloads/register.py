@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

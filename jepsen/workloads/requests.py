@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.workloads.session import TIMEOUT_S, Reply, kv_json
 
 TARGETS = {

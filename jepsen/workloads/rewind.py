@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.prefix import CUT
 from jepsen.checkers.result import Result
 from jepsen.checkers.rewind import EPOCH, FILLED, FORKED, TOLERANCE_S, WINDOW_MARGIN_S, check_rewinds, to_ranges

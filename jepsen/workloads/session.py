@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.history import FAIL, INFO, OK, HistoryWriter
 from jepsen.nodes.cluster import Cluster
 from jepsen.nodes.process import NodeProcess

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Sequence
 from random import Random
 
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.result import Result
 from jepsen.checkers.set_full import check_sets
 from jepsen.history import Event, Operation

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed, Stream
+from harness.etcd_client import EtcdClient, RpcFailed, Stream
 from jepsen.history import FAIL
 from jepsen.workloads.outcome import classify
 from jepsen.workloads.session import RECONNECT_DELAY_S, TIMEOUT_S, Aborted, Session

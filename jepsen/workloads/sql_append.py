@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, ClassVar
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.result import Result
 from jepsen.checkers.staleness import check_staleness

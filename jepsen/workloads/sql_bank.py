@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, ClassVar
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient
+from harness.etcd_client import EtcdClient
 from jepsen.checkers.bank import check_bank
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation

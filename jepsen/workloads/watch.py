@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.watches import check_watches
 from jepsen.history import INFO, OK, Event, Operation

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb.webhook_pb2 import SetWebhookRequest
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from jepsen.checkers.result import Result
 from jepsen.checkers.webhook import check_webhook
 from jepsen.history import Event, Operation

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import ClassVar
 
-from harness.client import Login
+from harness.etcd_client import Login
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation
 from jepsen.workloads.session import Session

@@ -17,9 +17,10 @@ import grpc
 
 from bench.measure import rss_mb
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness import REPOSITORY
 from harness.etcd_client import CHANNEL_OPTIONS
 from harness.pki import Authority
-from harness.processes import REPOSITORY, Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess
 from harness.products import under_test
 from harness.tls_servers import tls_server
 from tests.abuse.attacks import BIG_KEY, UNDER_TLS, AttackOutcome

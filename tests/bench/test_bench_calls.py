@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 
 ROW = re.compile(r"\| (?P<way>[\w-]+) \| (?P<who>[\w ]+) \| (?P<calls>\d+) \| \d+ \| \d+ \|")
 

@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from dqlite_py.cli.main import main
-from harness.processes import REPOSITORY, eventually
+from harness import REPOSITORY
+from harness.processes import eventually
 
 COMMAND = [sys.executable, "-m", "dqlite_py"]
 

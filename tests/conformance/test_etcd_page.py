@@ -9,8 +9,9 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.version import SERVER_VERSION
+from harness import REPOSITORY
 from harness.etcd_client import EtcdClient, RpcFailed
-from harness.processes import REPOSITORY, Cluster, WaitTimeout
+from harness.processes import Cluster, WaitTimeout
 from harness.products import NEWER_ETCD, Dqlite, Etcd, Options, Product
 from tests.kit.requirements import real_etcd, requires
 

@@ -28,8 +28,8 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness import REPOSITORY
 from harness.machines import Machine, Machines
-from harness.processes import REPOSITORY
 from harness.products import READY_TEXT
 from tests.kit.requirements import ETCD, NETWORK_NAMESPACES, program
 

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from harness import REPOSITORY
 from harness.machines import Machines
-from harness.processes import REPOSITORY, eventually
+from harness.processes import eventually
 from tests.docs.control_plane import ControlPlane, programs
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, CodeBlock, PageRunner, code_blocks
 from tests.kit.requirements import requires

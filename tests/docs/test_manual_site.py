@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.kit.requirements import require_module, require_program, requires
 from tests.status.chromium import CHROMIUM, Chromium
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.config.sources import flag_names
+from harness import REPOSITORY
 from harness.machines import Machines
-from harness.processes import REPOSITORY
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks
 from tests.kit.requirements import not_applicable, require_program, requires
 

@@ -11,8 +11,9 @@ from random import Random
 
 import pytest
 
+from harness import REPOSITORY
 from harness.ports import free_ports
-from harness.processes import REPOSITORY, ServerProcess, run
+from harness.processes import ServerProcess, run
 from harness.products import Address
 
 pytestmark = pytest.mark.process

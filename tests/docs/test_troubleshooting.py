@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.docs.pages import DOCS
 
 FIRST_CELL = re.compile(r"^\| (.*?) \|", re.MULTILINE)

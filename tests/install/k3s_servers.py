@@ -13,6 +13,7 @@ from typing import Any
 from harness.processes import eventually
 from harness.toolchains import go_program
 from tests.install.roots import UNITS, SystemdMachine
+from tests.interop import INTEROP
 from tests.kubernetes.api_client import JSON, MERGE, ApiError
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
@@ -64,7 +65,7 @@ API = "https://127.0.0.1:6443"
 
 def k3s_program(*, build: bool) -> Path:
     """Return the k3s binary. Raises NotBuilt."""
-    return go_program("k3s_start", "./server", build=build, tags=SERVER_TAGS)
+    return go_program("k3s_start", "./server", build=build, tags=SERVER_TAGS, beside=INTEROP)
 
 
 def copy_k3s(machine: SystemdMachine, program: Path) -> None:

@@ -19,8 +19,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from harness import REPOSITORY
 from harness.machines import Machine, Machines
-from harness.processes import REPOSITORY, eventually
+from harness.processes import eventually
 from harness.toolchains import NotBuilt, cache
 from tests.install import cgroups
 from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, Requirement, program

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from harness import released
-from harness.processes import REPOSITORY, eventually
+from harness import REPOSITORY, released
+from harness.processes import eventually
 from harness.products import etcd_binary
 from harness.released import SECOND
 from tests.docs.pages import DOCS, code_blocks

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import REPOSITORY, eventually
+from harness import REPOSITORY
+from harness.processes import eventually
 from tests.install.roots import PYTHON, SYSTEMD_MACHINES, SystemdMachine, roots, wheel_of_checkout, wheels
 from tests.kit.requirements import requires
 

@@ -17,7 +17,8 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.cli.service_unit import parse_exec_start
-from harness.processes import REPOSITORY, ServerProcess
+from harness import REPOSITORY
+from harness.processes import ServerProcess
 from harness.products import Address
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, build_tools, roots, wheel_of_checkout

@@ -20,6 +20,7 @@ from harness.toolchains import go_program
 from tests.docs.pages import DOCS, CodeBlock, code_blocks
 from tests.install.k3s_servers import CONFIG, K3S_DATA, K3S_TAGS
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
+from tests.interop import INTEROP
 from tests.kit.requirements import requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 
@@ -103,7 +104,7 @@ def find_leader(machines: list[SystemdMachine]) -> SystemdMachine:
 
 def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine], may_build: bool) -> None:
     """Make k3s's own datastore calls with the settings of the page while the leader is killed."""
-    program = go_program("k3s", ".", build=may_build)
+    program = go_program("k3s", ".", build=may_build, beside=INTEROP)
     machines = machines[:3]
     install_datastore(machines)
     lost = find_leader(machines)
@@ -133,7 +134,7 @@ def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine]
 
 def test_k3s_servers_share_their_bootstrap_data(machines: list[SystemdMachine], may_build: bool) -> None:
     """Run k3s's startup code on one machine after the other, while a member is down."""
-    program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS)
+    program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS, beside=INTEROP)
     install_datastore(machines)
     lost = kill_leader(machines[:3])
     machines = [machine for machine in machines[:3] if machine is not lost]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from harness import REPOSITORY
 from harness.machines import Machine, Machines
-from harness.processes import REPOSITORY
 from tests.install.roots import SYSTEMD_MACHINES, roots
 from tests.kit.requirements import NETWORK_NAMESPACES, Requirement, require_program, requires
 

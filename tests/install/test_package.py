@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.version import PRODUCT_VERSION
+from harness import REPOSITORY
 from harness.ports import free_ports
-from harness.processes import REPOSITORY, Cluster
+from harness.processes import Cluster
 from harness.products import EarlierDqlite
 from tests.install.roots import INSTALL_TIMEOUT_S, build_environment, build_tools, wheel_of_checkout
 from tests.kit.requirements import requires, unavailable

@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.pin_requirements import PINS, groups
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.install.roots import SYSTEMD_MACHINES, booted, wheel_of_checkout, wheels
 from tests.kit.requirements import requires
 

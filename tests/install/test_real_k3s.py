@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.version import PRODUCT_VERSION
-from harness import released
-from harness.processes import REPOSITORY, eventually
+from harness import REPOSITORY, released
+from harness.processes import eventually
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_objects import (
     KINDS,

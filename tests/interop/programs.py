@@ -9,8 +9,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from harness.processes import REPOSITORY, run
+from harness import REPOSITORY
+from harness.processes import run
 from harness.toolchains import go_program, node_folder
+from tests.interop import INTEROP
 from tests.interop.scenarios import MESSAGE_LIMIT_BYTES, READ_BACK_BYTES, RepeatCounts, expected
 
 TIMEOUT_S = 300.0
@@ -36,11 +38,11 @@ def _python(module: str) -> Callable[[bool], list[str]]:
 
 
 def _go(package: str) -> Callable[[bool], list[str]]:
-    return lambda build: [str(go_program("go", f"./{package}", build=build))]
+    return lambda build: [str(go_program("go", f"./{package}", build=build, beside=INTEROP))]
 
 
 def _node(script: str) -> Callable[[bool], list[str]]:
-    return lambda build: ["node", str(node_folder("node", build=build) / script)]
+    return lambda build: ["node", str(node_folder("node", build=build, beside=INTEROP) / script)]
 
 
 def _etcd_go(counts: RepeatCounts) -> Expectations:

@@ -19,6 +19,7 @@ from harness.memory import peak_bytes
 from harness.processes import Cluster
 from harness.products import NEWER_ETCD, Dqlite, Etcd, Options, Product, etcd_binary
 from harness.toolchains import go_program
+from tests.interop import INTEROP
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
@@ -49,7 +50,7 @@ class Load:
 
 def run(load: Load, cluster: Cluster) -> dict[str, Any]:
     """Return the program's report. The scenario with short deadlines runs across an election."""
-    program = go_program("goload", ".", build=True)
+    program = go_program("goload", ".", build=True, beside=INTEROP)
     leader = cluster.wait_leader()
     options = {
         "endpoints": ",".join(member.address.client for member in cluster.members if member is not leader),

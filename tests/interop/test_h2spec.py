@@ -14,6 +14,7 @@ from harness.pki import Authority
 from harness.processes import ServerProcess, run
 from harness.tls_servers import tls_server
 from harness.toolchains import go_program
+from tests.interop import INTEROP
 
 pytestmark = pytest.mark.process
 
@@ -36,7 +37,7 @@ def test_every_case_of_h2spec_passes(
     transport: str, section: str, request: pytest.FixtureRequest, may_build: bool
 ) -> None:
     package = "github.com/summerwind/h2spec/cmd/h2spec"
-    program = go_program("h2spec", package, build=may_build)
+    program = go_program("h2spec", package, build=may_build, beside=INTEROP)
     server = request.getfixturevalue("server" if transport == "clear" else "secure")
     outcomes, output = h2spec(program, section, server, tls=transport == "tls")
     listing = "\n".join(f"{ill or 'passed':8} {name}" for name, ill in outcomes.items())

@@ -15,6 +15,7 @@ import pytest
 from harness.processes import Cluster
 from harness.products import under_test
 from harness.toolchains import go_program
+from tests.interop import INTEROP
 
 pytestmark = pytest.mark.process
 
@@ -61,7 +62,7 @@ def run(program: Path, cluster: Cluster, leases: int, keep_s: int, end: str) -> 
 def test_no_lease_expires_while_it_is_renewed(
     leases: int, keep_s: int, end: str, tmp_path: Path, may_build: bool
 ) -> None:
-    program = go_program("goleases", ".", build=may_build)
+    program = go_program("goleases", ".", build=may_build, beside=INTEROP)
     with Cluster(under_test(), directory=tmp_path) as cluster:
         phases = run(program, cluster.start(), leases, keep_s, end)
     assert (phases["grant"]["refused"], phases["grant"]["leases"]) == (0, leases)

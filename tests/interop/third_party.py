@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness.processes import REPOSITORY, run
+from harness import REPOSITORY
+from harness.processes import run
 from harness.toolchains import go_program, npm_packages, python_packages
+from tests.interop import INTEROP
 
 TIMEOUT_S = 240.0
 
@@ -43,7 +45,7 @@ class Library:
 
 def _python(package: str, module: str) -> Command:
     def command(_build: bool) -> tuple[list[str], dict[str, str]]:
-        packages = python_packages(f"pip/{package}")
+        packages = python_packages(f"pip/{package}", beside=INTEROP)
         path = os.pathsep.join([str(packages), str(REPOSITORY)])
         # -S hides this interpreter's site-packages, so the library runs with its own packages.
         program = [sys.executable, "-S", "-m", f"tests.interop.libraries.{module}"]
@@ -56,13 +58,13 @@ def _python(package: str, module: str) -> Command:
 
 def _node(package: str) -> Command:
     def command(_build: bool) -> tuple[list[str], dict[str, str]]:
-        return ["node", str(npm_packages(f"npm/{package}") / "program.js")], dict(os.environ)
+        return ["node", str(npm_packages(f"npm/{package}", beside=INTEROP) / "program.js")], dict(os.environ)
 
     return command
 
 
 def _go(sources: str) -> Command:
-    return lambda build: ([str(go_program(sources, ".", build=build))], dict(os.environ))
+    return lambda build: ([str(go_program(sources, ".", build=build, beside=INTEROP))], dict(os.environ))
 
 
 def expected(prefix: str) -> Seen:

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from harness import released
+from harness import REPOSITORY, released
 from jepsen.noisy import sandbox
 from jepsen.noisy.phases import PHASES, QUIET
-from jepsen.run import OUTCOME_FILE, REPOSITORY
+from jepsen.run import OUTCOME_FILE
 from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process

@@ -13,15 +13,16 @@ from random import Random
 import pytest
 
 import jepsen
+from harness import REPOSITORY
 from harness import ledger as ledgers
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from jepsen.history import FAIL, INFO
 from jepsen.matrix import EXCLUDED_PAIRS, select_cells
 from jepsen.nemesis import all_nemeses
 from jepsen.net import partitions
 from jepsen.nodes.products import DEBIAN_ETCD
-from jepsen.run import REPOSITORY, CannotRun, Options, execute
+from jepsen.run import CannotRun, Options, execute
 from jepsen.workloads import all_workloads, under_tls
 from jepsen.workloads.outcome import classify
 

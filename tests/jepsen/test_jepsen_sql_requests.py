@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from dqlite_py.pb import sql_pb2 as sql
-from harness.client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.workloads import sql as requests
 from jepsen.workloads.session import Aborted, Session
 from jepsen.workloads.sql import Run, SharedDatabase, StatementRefused, statement

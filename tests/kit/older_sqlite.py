@@ -11,12 +11,13 @@ from functools import cache
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from harness.products import Address, Dqlite, Options
 from harness.toolchains import python_packages
+from tests.interop import INTEROP
 from tests.kit.requirements import requires, unavailable
 
 
 @cache
 def _folder() -> str:
-    return str(python_packages("older_sqlite"))
+    return str(python_packages("older_sqlite", beside=INTEROP))
 
 
 def require_older_sqlite() -> None:

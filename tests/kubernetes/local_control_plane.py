@@ -20,9 +20,10 @@ from types import TracebackType
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from harness import REPOSITORY
 from harness.pki import Authority
 from harness.ports import free_ports
-from harness.processes import REPOSITORY, WaitTimeout, eventually
+from harness.processes import WaitTimeout, eventually
 from tests.kubernetes.api_client import ApiClient, ApiError
 from tests.kubernetes.apiserver_stats import DatastoreCallStats, count_error_kinds, count_stale_reads
 from tests.kubernetes.programs import Programs

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.memory import peak_bytes, reset_peak
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster, ServerProcess

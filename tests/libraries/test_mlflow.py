@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.kit.requirements import require_module
 
 require_module("mlflow")

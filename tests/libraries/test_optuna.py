@@ -13,7 +13,8 @@ from tests.kit.requirements import require_module
 
 optuna = require_module("optuna")
 
-from harness.processes import REPOSITORY, eventually  # noqa: E402
+from harness import REPOSITORY  # noqa: E402
+from harness.processes import eventually  # noqa: E402
 
 pytestmark = pytest.mark.process
 PROCESSES, TRIALS = 3, 12

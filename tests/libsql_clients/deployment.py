@@ -13,8 +13,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from harness import REPOSITORY
 from harness.machines import Machines
-from harness.processes import REPOSITORY, eventually
+from harness.processes import eventually
 from tests.docs.pages import DOCS, CodeBlock, code_blocks, member_command
 from tests.docs.test_kubernetes_page import create_certificates
 from tests.kit.requirements import program

@@ -12,7 +12,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from harness.toolchains import BUILD_TIMEOUT_S, INTEROP, cache, npm_packages, python_packages
+from harness.toolchains import BUILD_TIMEOUT_S, cache, npm_packages, python_packages
+from tests.interop import INTEROP
 from tests.kit.requirements import require_program
 
 ENVIRONMENT = {
@@ -32,11 +33,11 @@ ENVIRONMENT = {
 def create_project(language: str, folder: Path) -> None:
     """Make ``folder`` a project without source files, whose dependencies are installed."""
     if language == "javascript":
-        installed = npm_packages("npm/libsql")
+        installed = npm_packages("npm/libsql", beside=INTEROP)
         (folder / "node_modules").symlink_to(installed / "node_modules")
         shutil.copy(installed / "package.json", folder)
     elif language == "python":
-        (folder / "packages").symlink_to(python_packages("pip/libsql"))
+        (folder / "packages").symlink_to(python_packages("pip/libsql", beside=INTEROP))
     elif language == "go":
         _build("libsql_go", [require_program("go", "golang"), "build", "./..."], ("go.mod", "go.sum"), folder)
     else:

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 import yaml
 
+from harness import REPOSITORY
 from harness.machines import Machine, Machines
-from harness.processes import REPOSITORY, eventually
+from harness.processes import eventually
 from tests.docs.control_plane import STORE, ControlPlane, programs
 from tests.docs.pages import PageRunner
 from tests.kit.requirements import program, requires

@@ -15,7 +15,8 @@ import pytest
 import yaml
 
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
-from harness.processes import REPOSITORY, Cluster
+from harness import REPOSITORY
+from harness.processes import Cluster
 from tests.kit.clients.scraping import Scrape, scrape
 from tests.kit.requirements import program, requires
 from tests.metrics.metrics_page import CALLS, PROCESS

@@ -19,7 +19,7 @@ import yaml
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import NEWER_ETCD, Etcd, Options
 from tests.kit.clients.scraping import Labels, Scrape, scrape

@@ -19,6 +19,7 @@ import pytest
 import dqlite_py
 from harness.processes import Cluster, addresses, eventually
 from harness.toolchains import python_packages
+from tests.interop import INTEROP
 from tests.redirection.conftest import Programs
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -90,7 +91,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def _installed(programs: Programs, tmp_path: Path) -> None:
-    packages = python_packages("pip/sqlite3-programs")
+    packages = python_packages("pip/sqlite3-programs", beside=INTEROP)
     programs.environment.update(
         PYTHONPATH=str(packages), HOME=str(tmp_path), BEETSDIR=str(tmp_path), LLM_USER_PATH=str(tmp_path)
     )

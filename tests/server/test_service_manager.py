@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually
+from harness import REPOSITORY
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually
+from harness import REPOSITORY
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only("etcd stops when its log is not read")]

@@ -19,7 +19,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
-from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually
+from harness import REPOSITORY
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import TOKEN, Options
 from tests.kit.clients.scraping import page
 from tests.kit.clients.users import UserClient, enable_auth_with_users

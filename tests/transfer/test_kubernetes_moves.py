@@ -12,6 +12,7 @@ from harness.processes import eventually
 from harness.toolchains import go_program
 from tests.docs.control_plane import ControlPlane, programs
 from tests.docs.pages import PAGE_REQUIREMENTS
+from tests.interop import INTEROP
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -45,7 +46,7 @@ def test_a_control_plane_moves_and_moves_back(request: pytest.FixtureRequest, tm
     requires(*PAGE_REQUIREMENTS)
     may_build = request.config.getoption("--long")
     folder = programs(build=may_build)
-    kine = go_program("kine", "github.com/k3s-io/kine", build=may_build)
+    kine = go_program("kine", "github.com/k3s-io/kine", build=may_build, beside=INTEROP)
     with Machines(4, tmp_path) as machines:
         first, *_, last = machines.all
         plane = ControlPlane(last, folder)

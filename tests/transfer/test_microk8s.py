@@ -21,6 +21,7 @@ from dqlite_py.transfer import microk8s
 from harness.ports import free_ports
 from harness.processes import eventually, run, spawn
 from harness.toolchains import built
+from tests.interop import INTEROP
 from tests.kit import requirements
 from tests.kit.requirements import requires, unavailable
 from tests.transfer.kine_writer import KineWriter
@@ -252,7 +253,7 @@ def tls_node_program() -> Path:
         command = ["go", "build", "-tags", "libsqlite3", "-o", "program", "."]
         subprocess.run(command, cwd=directory, env=env, check=True)
 
-    return built("go", "dqlite_node", "", make, build=True) / "program"
+    return built("go", "dqlite_node", "", make, build=True, beside=INTEROP) / "program"
 
 
 def self_signed(directory: Path) -> tuple[str, str]:

@@ -20,6 +20,7 @@ from dqlite_py.transfer.etcd_file import ETCD_3_5_LEASE_IDS
 from harness.processes import Cluster, run
 from harness.products import NEWER_ETCD, OLDER_ETCD, Etcd, etcd_binary
 from harness.toolchains import go_program
+from tests.interop import INTEROP
 from tests.kit.requirements import real_etcd, requires
 from tests.transfer.random_keyspace import RandomKeyspace
 from tests.transfer.reading import keyspace, refusal
@@ -37,7 +38,7 @@ def seeds(quick: int) -> list[object]:
 
 @pytest.fixture(scope="module")
 def bbolt(may_build: bool) -> str:
-    return str(go_program("bbolt", ".", build=may_build))
+    return str(go_program("bbolt", ".", build=may_build, beside=INTEROP))
 
 
 def exported(model: RandomKeyspace, directory: Path) -> Path:

@@ -17,7 +17,7 @@ import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency_table
 from harness import released
-from harness.client import RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, ServerProcess, run
 from harness.released import COMMITS, SECOND

@@ -10,8 +10,10 @@ from typing import Any, Final
 
 import pytest
 
-from harness.processes import REPOSITORY, Cluster, run
+from harness import REPOSITORY
+from harness.processes import Cluster, run
 from harness.toolchains import go_program, npm_packages, python_packages
+from tests.interop import INTEROP
 
 pytestmark = pytest.mark.process
 
@@ -38,7 +40,7 @@ def outcome(*command: str, **env: str) -> Any:
 
 
 def test_the_python_clients_work(endpoints: list[str]) -> None:
-    path = os.pathsep.join([str(python_packages("pip/rqlite")), str(REPOSITORY)])
+    path = os.pathsep.join([str(python_packages("pip/rqlite", beside=INTEROP)), str(REPOSITORY)])
     program = sys.executable, "-m", "tests.api.sql_http.python_program", endpoints[0]
     seen = outcome(*program, PYTHONPATH=path)
     assert REFUSED in seen.pop("refused")
@@ -48,14 +50,14 @@ def test_the_python_clients_work(endpoints: list[str]) -> None:
 
 @pytest.mark.long
 def test_the_go_client_works(endpoints: list[str]) -> None:
-    seen = outcome(str(go_program("rqlite_go", ".", build=True)), endpoints[0])
+    seen = outcome(str(go_program("rqlite_go", ".", build=True, beside=INTEROP)), endpoints[0])
     assert REFUSED in seen.pop("refused")
     assert seen == {"servers": 3, "ids": [1, 2], "rows": [[1, "lamp", 3], [2, "Stühle", 4]]}
 
 
 @pytest.mark.long
 def test_the_javascript_client_works(endpoints: list[str]) -> None:
-    program = str(npm_packages("npm/rqlite-js") / "program.js")
+    program = str(npm_packages("npm/rqlite-js", beside=INTEROP) / "program.js")
     seen = outcome("node", program, ",".join(endpoints))
     assert REFUSED in seen.pop("refused")
     assert seen == {"ids": [1, 2], "rows": [[1, "lamp", 3], [2, "Stühle", 4]]}

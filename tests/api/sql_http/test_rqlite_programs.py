@@ -18,6 +18,7 @@ from harness.ports import free_ports
 from harness.processes import eventually, run, spawn
 from harness.toolchains import conda_programs, go_program
 from tests.api.sql_http.http_client import OPENER, query_rows
+from tests.interop import INTEROP
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -46,7 +47,7 @@ MIGRATIONS: Final = {
 
 
 def test_golang_migrate_goes_up_and_down(follower: str, tmp_path: Path) -> None:
-    program = go_program("migrate", MIGRATE, build=True, tags="rqlite")
+    program = go_program("migrate", MIGRATE, build=True, tags="rqlite", beside=INTEROP)
     for name, text in MIGRATIONS.items():
         (tmp_path / name).write_text(text)
     url = f"rqlite://{follower}?x-connect-insecure=true"

@@ -11,7 +11,7 @@ from grpclib.exceptions import GRPCError
 
 from dqlite_py.pb import health_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.client import METHODS, prefix_end
+from harness.etcd_client import METHODS, prefix_end
 from tests.interop.clients.reporting import AT_LIMIT, OVER_LIMIT, PUT_AT_LIMIT, Seen, orders, run_async, watch
 from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
 

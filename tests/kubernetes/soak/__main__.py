@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from harness.toolchains import NotBuilt
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.programs import programs

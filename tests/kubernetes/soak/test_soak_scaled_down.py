@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.processes import REPOSITORY
+from harness import REPOSITORY
 from tests.docs import control_plane
 from tests.kubernetes.datastore import newest_etcd
 from tests.kubernetes.soak.records import OURS, SIDES, read_records
