@@ -329,7 +329,7 @@ class JustJoinedServer(FakeStatus):
 
     def listed(self, _request: Any, _context: Any) -> rpc_pb2.MemberListResponse:
         *known, newest = self.members
-        shown = newest if self.asked > 2 else member(newest.ID, "", 1)
+        shown = newest if self.status_requests > 2 else member(newest.ID, "", 1)
         return rpc_pb2.MemberListResponse(members=[*known, shown])
 
 

@@ -33,12 +33,12 @@ def reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def assert_has_its_part(told: WriteOutcomes, client: EtcdClient, revision: int) -> None:
+def assert_has_its_part(outcomes: WriteOutcomes, client: EtcdClient, revision: int) -> None:
     """Assert that the member has every acknowledged write up to the end of its log."""
     last = client.revision()
     assert last >= revision
     found = read_all(client, PREFIX, serializable=False)
-    expected = {key: value for key, (value, at) in told.acknowledged.items() if at <= last}
+    expected = {key: value for key, (value, at) in outcomes.acknowledged.items() if at <= last}
     assert expected
     assert {key: found[key].value for key in expected} == expected
 
@@ -57,13 +57,13 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, WriteOutcomes, int]:
     answer = send_request(survivor.address.client, "/leader")
     assert (answer.status, "no leader" in answer.error) == (503, True)
     survivor.terminate()
-    return survivor, writers.told, revision
+    return survivor, writers.outcomes, revision
 
 
 def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()
-        survivor, told, revision = lose_two(cluster)
+        survivor, outcomes, revision = lose_two(cluster)
         code, printed = reset(survivor)
         assert code == 0, printed
         assert re.search(r"index \d+.* 20\d\d-", printed)
@@ -73,7 +73,7 @@ def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> Non
         assert "--cluster-reset" in printed
 
         survivor.start()
-        assert_has_its_part(told, survivor.client, revision)
+        assert_has_its_part(outcomes, survivor.client, revision)
         survivor.client.put(b"after", b"the reset")
         assert not (survivor.address.data_dir / "reset-flag").exists()
 
@@ -96,7 +96,7 @@ def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> Non
 def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()
-        survivor, told, revision = lose_two(cluster)
+        survivor, outcomes, revision = lose_two(cluster)
         data, before = survivor.address.data_dir, survivor.address.directory / "before"
         data.rename(before)
         for step in range(STEPS):
@@ -108,7 +108,7 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
                 survivor.wait_log(b"2 of 3 voters")
             else:
                 survivor.start()
-                assert_has_its_part(told, survivor.client, revision)
+                assert_has_its_part(outcomes, survivor.client, revision)
                 survivor.client.put(b"after", b"the reset")
                 assert len(survivor.client.members().members) == 1
             survivor.kill()
@@ -118,11 +118,11 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
 def test_force_new_cluster_serves_and_happens_once() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()
-        survivor, told, revision = lose_two(cluster)
+        survivor, outcomes, revision = lose_two(cluster)
         usual = survivor.command
         survivor.command = [*usual, "--force-new-cluster"]
         survivor.start()
-        assert_has_its_part(told, survivor.client, revision)
+        assert_has_its_part(outcomes, survivor.client, revision)
         cluster_id = survivor.client.status().header.cluster_id
         lost = cluster.members[1]
         lost.address.data_dir.rename(lost.address.directory / "aside")

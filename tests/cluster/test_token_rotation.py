@@ -76,4 +76,4 @@ def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
         assert not joins_with(cluster, newcomer, TOKEN)
         assert joins_with(cluster, newcomer, NEW)
         assert token(members[0])[1] == f"{NEW}\n"
-        assert_writes_durable(writers.told, writers.prefix, [member.client for member in members])
+        assert_writes_durable(writers.outcomes, writers.prefix, [member.client for member in members])

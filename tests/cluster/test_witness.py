@@ -128,7 +128,7 @@ def test_nothing_is_lost_when_either_server_is_killed(site: WitnessCluster) -> N
             writers.wait_for(50)
         site.servers.wait_same_revision()
         clients = [member.client for member in site.servers.members]
-        assert_writes_durable(writers.told, writers.prefix, clients)
+        assert_writes_durable(writers.outcomes, writers.prefix, clients)
     assert_same_hash(site.servers)
 
 

@@ -30,7 +30,7 @@ REWRITING_OFTEN = Options(snapshot_count=20)
 
 def assert_no_data_lost(cluster: Cluster, writers: Writers) -> None:
     cluster.wait_same_revision(60.0)
-    assert_writes_durable(writers.told, writers.prefix, [member.client for member in cluster.members])
+    assert_writes_durable(writers.outcomes, writers.prefix, [member.client for member in cluster.members])
     assert_same_hash(cluster)
     if cluster.product.name == "dqlite":
         assert_identical_files(cluster)

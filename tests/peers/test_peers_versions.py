@@ -113,10 +113,10 @@ def test_a_removed_member_is_notified_if_its_version_supports_it() -> None:
         old = SimMember(net, 3, [1], versions=OLD)
         one.handler.removed = {2, 3}
         async with running(one, new, old):
-            await until(lambda: new.handler.told_removed)
+            await until(lambda: new.handler.removal_notices)
             assert new.transport.connected_peers() == frozenset()
             await old.until_connected()
-            assert old.handler.told_removed == []
+            assert old.handler.removal_notices == []
 
     run_virtual(main)
 
@@ -128,9 +128,9 @@ def test_members_of_the_cluster_before_a_reset_get_a_removal_notice() -> None:
         left, old = SimMember(net, 2, [1]), SimMember(net, 3, [1], versions=OLD)
         stranger = SimMember(net, 4, [1], cluster_id=0xC3)
         async with running(reset, left, old, stranger):
-            await until(lambda: left.handler.told_removed)
+            await until(lambda: left.handler.removal_notices)
             await until(lambda: old.handler.disconnected and stranger.handler.disconnected)
-            assert old.handler.told_removed == stranger.handler.told_removed == []
+            assert old.handler.removal_notices == stranger.handler.removal_notices == []
             assert reset.transport.inbound_members() == frozenset()
             assert "another cluster" in old.handler.disconnected[0][1]
             assert "another cluster" in stranger.handler.disconnected[0][1]

@@ -31,14 +31,14 @@ def cluster() -> Iterator[Cluster]:
 
 def check_round(cluster: Cluster, writers: Writers) -> None:
     cluster.wait_same_revision()
-    assert_writes_durable(writers.told, writers.prefix, [member.client for member in cluster.members])
+    assert_writes_durable(writers.outcomes, writers.prefix, [member.client for member in cluster.members])
     assert_same_hash(cluster)
 
 
 def check_everything(cluster: Cluster, rounds: list[tuple[bytes, WriteOutcomes]]) -> None:
     clients = [member.client for member in cluster.members]
-    for prefix, told in rounds:
-        assert_writes_durable(told, prefix, clients)
+    for prefix, outcomes in rounds:
+        assert_writes_durable(outcomes, prefix, clients)
     if cluster.product.name == "dqlite":
         assert_identical_files(cluster)
 
@@ -58,7 +58,7 @@ def test_acknowledged_writes_survive_the_kill_of_any_member(cluster: Cluster) ->
             victim.restart()
             writers.wait_for(100)
         check_round(cluster, writers)
-        rounds.append((prefix, writers.told))
+        rounds.append((prefix, writers.outcomes))
     check_everything(cluster, rounds)
 
 
@@ -78,5 +78,5 @@ def test_acknowledged_writes_survive_the_kill_of_all_members_at_once(cluster: Cl
                 member.wait_ready()
             writers.wait_for(100)
         check_round(cluster, writers)
-        rounds.append((prefix, writers.told))
+        rounds.append((prefix, writers.outcomes))
     check_everything(cluster, rounds)

@@ -105,7 +105,7 @@ def test_no_write_is_lost_and_no_read_is_stale_under_random_faults() -> None:
                 for member in cluster.members:
                     readers.wait_for_reads(member)
         cluster.wait_same_revision(60.0)
-        assert_writes_durable(writers.told, writers.prefix, clients)
+        assert_writes_durable(writers.outcomes, writers.prefix, clients)
         assert_same_hash(cluster)
         if cluster.product.name == "dqlite":
             assert_identical_files(cluster)

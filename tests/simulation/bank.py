@@ -99,10 +99,10 @@ class BankClients:
         while self._world.active:
             try:
                 if rng.random() < 0.5:
-                    answer = await self._ask_anybody(rng, _REWRITE)
+                    answer = await self._execute_on_any_member(rng, _REWRITE)
                     require_done(answer, "sheets")
                     written += 1
-                    self._world.coverage.hit("sheets written anew")
+                    self._world.coverage.hit("sheets rewritten")
                 else:
                     await self._compare(self._member(rng), written)
             except (MemberGone, DqliteError):
@@ -138,7 +138,7 @@ class BankClients:
                 if isinstance(outcome, BaseException):
                     raise outcome
 
-    async def _ask_anybody(self, rng: random.Random, sql: str) -> pb.ExecuteResponse:
+    async def _execute_on_any_member(self, rng: random.Random, sql: str) -> pb.ExecuteResponse:
         member = self._member(rng)
         answer: pb.ExecuteResponse = await member.request(execute(member, sql))
         return answer
@@ -215,8 +215,8 @@ class BankClients:
 
     async def _at_once(self, member: SimServer, key: str, name: str, source: int, target: int) -> None:
         moves = statement(_TAKE, (1, source), (-1, target))
-        asked = execute(member, moves, statement(_NOTE, (name,)), idempotency_key=key)
-        answer = await member.request(asked)
+        request = execute(member, moves, statement(_NOTE, (name,)), idempotency_key=key)
+        answer = await member.request(request)
         require_done(answer, name)
 
     async def _step_by_step(

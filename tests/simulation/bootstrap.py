@@ -378,7 +378,7 @@ class BootstrapScenario:
         founder.turn_on()
         await asyncio.sleep(REMOTE_DIAL_WAIT_S + TICK_S)
         if f"{founder.path}/{MISSING_MEMBER_FILE}" not in founder.disk.files():
-            raise BootstrapViolation(f"{founder.name} lost its disk and founds anew: {self._standing()}")
+            raise BootstrapViolation(f"{founder.name} lost its disk and bootstraps a new cluster: {self._standing()}")
 
     async def _write(self) -> None:
         while True:
@@ -466,7 +466,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
             world.reached["writes"] += len(world.acknowledged)
             return world.reached
         except BaseException as error:
-            error.add_note("\n".join([f"seed {seed}", *_told(world.events)[-80:]]))
+            error.add_note("\n".join([f"seed {seed}", *_without_noise(world.events)[-80:]]))
             raise
         finally:
             await world.close()
@@ -474,7 +474,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
     return run_virtual(main)
 
 
-def _told(events: list[str]) -> list[str]:
+def _without_noise(events: list[str]) -> list[str]:
     noise = (" bytes ", " connect ", " end ", " job ", " peer ")
     return [one for one in events if not any(part in one for part in noise)]
 
@@ -507,10 +507,10 @@ def main() -> int:
     done = failed = 0
     with multiprocessing.get_context("spawn").Pool(options.processes) as pool:
         pending = seeds()
-        asked = [pool.apply_async(attempt, (one,)) for one in islice(pending, 4)]
-        while asked:
-            seed, found, failure = asked.pop(0).get()
-            asked += [pool.apply_async(attempt, (one,)) for one in islice(pending, 1)]
+        running = [pool.apply_async(attempt, (one,)) for one in islice(pending, 4)]
+        while running:
+            seed, found, failure = running.pop(0).get()
+            running += [pool.apply_async(attempt, (one,)) for one in islice(pending, 1)]
             done, reached = done + 1, reached + found
             if failure:
                 failed += 1

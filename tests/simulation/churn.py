@@ -54,7 +54,7 @@ class Churn:
             tasks.create_task(self._judge())
             tasks.create_task(self._disturb())
             for number in range(CLIENTS):
-                tasks.create_task(self._ask(random.Random(f"{self._seed}/client/{number}")))
+                tasks.create_task(self._send_requests(random.Random(f"{self._seed}/client/{number}")))
         await self._calm_down()
         await assert_identical(self._cluster)
         self._check()
@@ -93,7 +93,7 @@ class Churn:
             self._read: 2,
         }
 
-    async def _ask(self, rng: random.Random) -> None:
+    async def _send_requests(self, rng: random.Random) -> None:
         """Send random requests to random members, some with short timeouts."""
         actions = self._actions()
         while self._goes_on:

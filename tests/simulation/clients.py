@@ -88,16 +88,16 @@ class KeyValueClients:
         self._values += 1
         return f"{self._values}:".encode() + rng.randbytes(rng.choice(_SIZES))
 
-    def _written(self, asked: PendingRequest, revision: int) -> None:
+    def _written(self, pending: PendingRequest, revision: int) -> None:
         """Check that an acknowledged write is newer than every revision known at its start."""
-        require(revision > asked.floor, f"a write got {revision} after {asked.floor} was known")
+        require(revision > pending.floor, f"a write got {revision} after {pending.floor} was known")
         self.floor = max(self.floor, revision)
 
-    def _was_read(self, asked: PendingRequest, revision: int) -> None:
+    def _was_read(self, pending: PendingRequest, revision: int) -> None:
         """Check that a linearizable read is not older than any revision known at its start."""
         require(
-            revision >= asked.floor,
-            f"stale: {asked.member.name} answered at {revision}, {asked.floor} was known at {asked.started_s:.4f}",
+            revision >= pending.floor,
+            f"stale: {pending.member.name} answered at {revision}, {pending.floor} was known at {pending.started_s:.4f}",
         )
         self.floor = max(self.floor, revision)
 
@@ -113,10 +113,10 @@ class KeyValueClients:
     async def put_key(self, rng: random.Random, key: bytes, lease: int) -> int:
         """Put a unique value, and return its revision."""
         member, value = self.member(rng), self.value(rng)
-        asked = self._begin(member)
+        pending = self._begin(member)
         request = rpc.PutRequest(key=key, value=value, lease=lease)
-        revision = (await self._write(member.kv.put(request), asked, [value])).header.revision
-        self._written(asked, revision)
+        revision = (await self._write(member.kv.put(request), pending, [value])).header.revision
+        self._written(pending, revision)
         self.world.history.check_when_known(revision, lambda: self._check_put(key, value, revision))
         return int(revision)
 
@@ -132,10 +132,10 @@ class KeyValueClients:
             elif isinstance(result, Exception) and not isinstance(result, RequestRefused):
                 raise result
 
-    async def _write(self, request: Any, asked: PendingRequest, values: list[bytes]) -> Any:
+    async def _write(self, request: Any, pending: PendingRequest, values: list[bytes]) -> Any:
         """Send a write. If it is refused, record that its values must never appear."""
         try:
-            return await asked.member.request(request)
+            return await pending.member.request(request)
         except RequestRefused:
             self.refused.update(values)
             raise
@@ -154,15 +154,15 @@ class KeyValueClients:
 
     async def _delete(self, rng: random.Random, key: bytes, end: bytes) -> None:
         member = self.member(rng)
-        asked = self._begin(member)
+        pending = self._begin(member)
         request = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=True)
         response = await member.request(member.kv.delete_range(request))
         revision = response.header.revision
         if not response.deleted:
-            self._was_read(asked, revision)
+            self._was_read(pending, revision)
             before = revision
         else:
-            self._written(asked, revision)
+            self._written(pending, revision)
             before = revision - 1
         history = self.world.history
         history.check_when_known(revision, lambda: history.check_pairs("delete", response.prev_kvs, key, end, before))
@@ -180,15 +180,15 @@ class KeyValueClients:
             request.success.add(request_put=rpc.PutRequest(key=other, value=second))
         request.failure.add(request_range=rpc.RangeRequest(key=key))
         member = self.member(rng)
-        asked = self._begin(member)
-        response = await self._write(member.kv.txn(request), asked, [value, second])
+        pending = self._begin(member)
+        response = await self._write(member.kv.txn(request), pending, [value, second])
         revision = response.header.revision
         if response.succeeded:
-            self._written(asked, revision)
+            self._written(pending, revision)
             history.check_when_known(revision, lambda: self._check_swap(key, value, wanted, revision))
         else:
             self.refused.update((value, second))
-            self._was_read(asked, revision)
+            self._was_read(pending, revision)
             pairs = response.responses[0].response_range.kvs
             history.check_when_known(revision, lambda: self._check_no_swap(key, wanted, pairs, revision))
 
@@ -207,7 +207,7 @@ class KeyValueClients:
     async def compact(self, rng: random.Random) -> None:
         history = self.world.history
         wanted = max(1, history.revision - rng.choice((0, 5, 50, 200)))
-        history.compact_asked = max(history.compact_asked, wanted)
+        history.max_requested_compaction = max(history.max_requested_compaction, wanted)
         member = self.member(rng)
         request = rpc.CompactionRequest(revision=wanted, physical=rng.random() < 0.3)
         try:
@@ -231,11 +231,11 @@ class KeyValueClients:
 
     async def _read(self, rng: random.Random, key: bytes, end: bytes) -> None:
         member = self._reader(rng)
-        asked = self._begin(member)
+        pending = self._begin(member)
         self._reading(member)
         response = await member.request(member.kv.range(rpc.RangeRequest(key=key, range_end=end)))
         revision = response.header.revision
-        self._was_read(asked, revision)
+        self._was_read(pending, revision)
         history = self.world.history
         history.check_when_known(revision, lambda: history.check_pairs("read", response.kvs, key, end, revision))
 
@@ -244,15 +244,15 @@ class KeyValueClients:
         past = max(1, history.revision - rng.randrange(0, 60))
         member = self.member(rng)
         request = rpc.RangeRequest(key=KEYS[0], range_end=b"\x00", revision=past)
-        asked = self._begin(member)
+        pending = self._begin(member)
         self._reading(member)
         try:
             response = await member.request(member.kv.range(request))
         except Compacted:
-            require(past < history.compact_asked, f"{past} is not compacted")
+            require(past < history.max_requested_compaction, f"{past} is not compacted")
             return
         except FutureRevision:
-            require(past > asked.floor, f"{past} is said to be in the future")
+            require(past > pending.floor, f"{past} is said to be in the future")
             return
         history.check_pairs("read of the past", response.kvs, KEYS[0], b"\x00", past)
 

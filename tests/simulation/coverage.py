@@ -25,7 +25,7 @@ COVERAGE_EVENTS = (
     "transfers of money",
     "delayed commits",
     "totals read",
-    "sheets written anew",
+    "sheets rewritten",
     "transactions in parts",
     "transactions never ended",
     "entries between parts",

@@ -60,7 +60,7 @@ class History:
         self.by_value: dict[bytes, int] = {}  # each request uses a unique value
         self.applied_s: dict[int, float] = {}
         self.on_change: Callable[[Change, float], None] | None = None
-        self.compact_asked = schema.NEVER_COMPACTED  # the highest compaction requested so far
+        self.max_requested_compaction = schema.NEVER_COMPACTED  # the highest compaction requested so far
         self._revisions: list[int] = []  # of ``changes``
         self._by_key: dict[bytes, list[Change]] = {}
         self._waiting: list[tuple[int, Callable[[], None]]] = []
@@ -90,7 +90,7 @@ class History:
         for row in rows:
             present[row.revision] = present.get(row.revision, 0) + 1
         for revision, count in present.items():
-            if revision > max(self.compact_asked, first - 1):
+            if revision > max(self.max_requested_compaction, first - 1):
                 require(
                     count == len(self.by_revision[revision]), f"{member} has {count} changes of revision {revision}"
                 )

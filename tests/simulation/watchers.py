@@ -44,7 +44,7 @@ class Watcher:
                 continue
             if self.next == 0:
                 history = self.world.history
-                oldest = max(history.compact_asked, 2)
+                oldest = max(history.max_requested_compaction, 2)
                 self.next = self.rng.randint(min(oldest, history.revision + 1), history.revision + 1)
             try:
                 await self._watch(self.rng.choice(members))
@@ -60,7 +60,7 @@ class Watcher:
         heard = asyncio.Event()
         loop = asyncio.get_running_loop()
         leaves_s = loop.time() + self.rng.choice((1.0, 5.0, 30.0))
-        stream = loop.create_task(member.run_stream(member.hub.watch(_asking(request), self._receiver(heard))))
+        stream = loop.create_task(member.run_stream(member.hub.watch(_request_stream(request), self._receiver(heard))))
         try:
             while not stream.done() and loop.time() < leaves_s:
                 heard.clear()
@@ -95,8 +95,8 @@ class Watcher:
         if response.canceled:
             require(response.compact_revision > self.next, f"cancelled: {response}")
             require(
-                response.compact_revision <= self.world.history.compact_asked,
-                f"compacted beyond what was asked: {response}",
+                response.compact_revision <= self.world.history.max_requested_compaction,
+                f"compacted beyond the requested revision: {response}",
             )
             self.next = response.compact_revision
             raise MemberGone
@@ -145,6 +145,6 @@ def _named(changes: list[Change]) -> str:
     return str([(c.revision, c.key, c.value is None) for c in changes])
 
 
-async def _asking(request: rpc.WatchCreateRequest) -> AsyncIterator[rpc.WatchRequest]:
+async def _request_stream(request: rpc.WatchCreateRequest) -> AsyncIterator[rpc.WatchRequest]:
     yield rpc.WatchRequest(create_request=request)
     await asyncio.get_running_loop().create_future()

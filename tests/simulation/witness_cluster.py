@@ -53,8 +53,8 @@ class CheckedWitness(SimWitness):
         if not isinstance(error, PowerCut):
             self.cluster.report_violation(f"the witness stopped by itself: {error!r}", error)
 
-    def _told(self, event: str, fields: dict[str, Any]) -> None:
-        super()._told(event, fields)
+    def _record_event(self, event: str, fields: dict[str, Any]) -> None:
+        super()._record_event(event, fields)
         if event.startswith("this witness is the leader"):
             self.cluster.coverage.hit("witness led")
         elif event == _FORGOTTEN:

@@ -60,8 +60,8 @@ def test_a_transaction_on_an_older_leader_continues_after_a_refusal(tmp_path: Pa
         refused = await talk.execute(DECLARES)
         assert (OLDER in refused.error.message, refused.open) == (True, True)
         insert = pb.Statement(sql="INSERT INTO t(b) VALUES (1)")
-        assert OLDER in (await talk.ask(execute=insert, connection=LOOSE)).error.message
-        assert not (await talk.ask(execute=insert, connection=KEYS_OFF)).HasField("error")
+        assert OLDER in (await talk.send(execute=insert, connection=LOOSE)).error.message
+        assert not (await talk.send(execute=insert, connection=KEYS_OFF)).HasField("error")
         await talk.commit()
         assert (await query(leader, COUNT))[0] == [1]
 

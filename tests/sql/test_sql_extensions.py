@@ -211,7 +211,7 @@ def test_users_can_neither_load_code_nor_change_shadow_tables(tmp_path: Path) ->
         transaction = SimTransaction(leader)
         await transaction.begin()
         blob = pb.TransactRequest.WriteBlob(table="v_vector_chunks00", column="vectors", rowid=1, data=b"x")
-        assert "shadow table" in (await transaction.ask(write_blob=blob)).error.message
+        assert "shadow table" in (await transaction.send(write_blob=blob)).error.message
         await transaction.give_up()
         assert "cannot rename" in await write_error(leader, "ALTER TABLE v RENAME TO w")
         assert await query_error(leader, "SELECT vec_version()", "etcd") == "no such function: vec_version"
@@ -226,7 +226,7 @@ async def error_with_function(member: Any, sql: str, function: pb.Function) -> s
     transaction = SimTransaction(member)
     await transaction.begin()
     callbacks = pb.Callbacks(functions=[function])
-    response = await transaction.ask(execute_with_callbacks={"statement": statement(sql), "callbacks": callbacks})
+    response = await transaction.send(execute_with_callbacks={"statement": statement(sql), "callbacks": callbacks})
     await transaction.give_up()
     return str(response.error.message)
 

@@ -85,7 +85,7 @@ def test_a_result_that_depends_on_a_lost_transaction_is_never_returned(tmp_path:
             assert (await begun).open
             assert (await successor.execute(INSERT)).result.last_insert_rowid == 2  # provisional
             batch = {"statements": [statement(INSERT), statement(COUNT)]}
-            response = await (successor.ask(batch=batch) if sql == "batch" else successor.execute(sql))
+            response = await (successor.send(batch=batch) if sql == "batch" else successor.execute(sql))
             assert (response.error.code, response.open, len(response.results)) == (SQLITE_ABORT_ROLLBACK, False, 0)
         assert isinstance(await committing, OutcomeUnknown)
 

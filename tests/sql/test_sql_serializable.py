@@ -186,7 +186,7 @@ class ReadWriteClients:
             await talk.give_up()
             return FAIL
         for one in statements:
-            await talk.ask(execute=one)
+            await talk.send(execute=one)
         return FAIL if (await talk.commit()).HasField("error") else OK
 
 

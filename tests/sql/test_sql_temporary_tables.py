@@ -33,11 +33,11 @@ async def transact(member: Any, hold_id: bytes, *statements: str, is_first: bool
     transaction = SimTransaction(member)
     await transaction.begin(temporary_id=b"" if is_first else hold_id)
     for sql in statements:
-        response = await transaction.ask(execute=statement(sql), uses_temporary=True)
+        response = await transaction.send(execute=statement(sql), uses_temporary=True)
         if response.HasField("error"):
             await transaction.give_up()
             return response
-    committed = await transaction.ask(commit=pb.TransactRequest.Commit(temporary_id=hold_id))
+    committed = await transaction.send(commit=pb.TransactRequest.Commit(temporary_id=hold_id))
     return committed if committed.HasField("error") else response
 
 
@@ -92,9 +92,9 @@ def test_a_commit_that_raft_discards_leaves_no_temporary_rows(tmp_path: Path) ->
             await transact(leader, hold_id, CREATE, is_first=True)
             await transaction.begin(temporary_id=hold_id)
             for sql in ("INSERT INTO t VALUES (1, 1)", "DELETE FROM mine"):
-                await transaction.ask(execute=statement(sql), uses_temporary=True)
+                await transaction.send(execute=statement(sql), uses_temporary=True)
             isolate(cluster, leader)
-            await outcome_of(transaction.ask(commit=pb.TransactRequest.Commit(temporary_id=hold_id)))
+            await outcome_of(transaction.send(commit=pb.TransactRequest.Commit(temporary_id=hold_id)))
             await cluster.wait_for(lambda: cluster.leader not in {None, leader}, "another leader")
             cluster.network.heal()
             await cluster.settle()

@@ -53,13 +53,13 @@ def test_a_blob_is_written_in_chunks(tmp_path: Path) -> None:
         await talk.execute("INSERT INTO t(b) VALUES(zeroblob(6))")
         blob = {"table": "t", "column": "b", "rowid": 1}
         for offset in (0, 3):
-            response = await talk.ask(write_blob={**blob, "offset": offset, "data": b"abc"})
+            response = await talk.send(write_blob={**blob, "offset": offset, "data": b"abc"})
             assert not response.HasField("error")
         for offset in (4, -1, 2**40):
-            beyond = await talk.ask(write_blob={**blob, "offset": offset, "data": b"abc"})
+            beyond = await talk.send(write_blob={**blob, "offset": offset, "data": b"abc"})
             assert beyond.open
             assert beyond.HasField("error")
-        missing = await talk.ask(write_blob={**blob, "rowid": 9, "data": b"abc"})
+        missing = await talk.send(write_blob={**blob, "rowid": 9, "data": b"abc"})
         assert missing.error.message == "no such rowid: 9"
         await talk.commit()
         assert (await query(leader, "SELECT b FROM t"))[0] == [b"abcabc"]

@@ -124,7 +124,7 @@ def upgrade_while_writing(released: Product, steps: Sequence[tuple[int, Product]
                     cluster.move_leader_to(cluster.members[number])
                 wait_for_writes(writers, inserted)
         assert_same_hash(cluster)
-        assert_writes_durable(writers.told, writers.prefix, [member.client for member in cluster.members])
+        assert_writes_durable(writers.outcomes, writers.prefix, [member.client for member in cluster.members])
         for member in cluster.members:
             read_everything(member)
             with closing(SqlClient(member.address.client)) as sql:

@@ -71,7 +71,7 @@ def test_a_watch_on_a_survivor_sees_every_write_once_and_in_order(cluster: Clust
     expected = sorted((kv.mod_revision, kv.key) for kv in history.kvs)
     for watch in watches:
         assert watch.result() == expected
-    acknowledged = {(revision, key) for key, (_, revision) in writers.told.acknowledged.items()}
+    acknowledged = {(revision, key) for key, (_, revision) in writers.outcomes.acknowledged.items()}
     assert acknowledged <= set(expected)
 
 

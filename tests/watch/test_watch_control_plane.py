@@ -68,7 +68,7 @@ def test_a_progress_request_gets_a_response_under_constant_writes() -> None:
         for _ in range(10):
             await asyncio.sleep(0)
         asked_at = world.store.revision
-        client.ask_progress()
+        client.request_progress()
         for _ in range(100):
             await asyncio.sleep(0)
         writing.cancel()
@@ -88,14 +88,14 @@ def test_progress_covers_every_watcher_of_the_stream() -> None:
         client.create(b"behind", start_revision=2)
         client.create(b"up to date")
         client.create(b"to come", start_revision=4000)
-        client.ask_progress()
+        client.request_progress()
         await world.quiet()
-        client.ask_progress()
+        client.request_progress()
         await world.quiet()
         # One watcher starts at a future revision.
         assert not [r for r in client.responses if r.watch_id == -1]
         client.cancel(2)
-        client.ask_progress()
+        client.request_progress()
         await world.quiet()
         [progress] = [r for r in client.responses if r.watch_id == -1]
         assert progress.header.revision == 3001

@@ -70,14 +70,14 @@ def test_an_installed_snapshot_cancels_watchers_that_missed_its_history() -> Non
         client.create(b"k")
         client.create(b"k", start_revision=60)
         await client.received(2)
-        told, world.store.told = world.store.told, []
+        listeners, world.store.listeners = world.store.listeners, []
         for _ in range(50):
             world.store.commit((b"k", b"missed"))
         world.store.compact(40)
-        told[0](world.store.revision)
+        listeners[0](world.store.revision)
         await world.quiet()
         assert (client.responses[2].canceled, client.responses[2].compact_revision) == (True, 40)
-        world.store.told = told
+        world.store.listeners = listeners
         for _ in range(10):
             world.store.commit((b"k", b"v"))
         await world.quiet()
@@ -164,10 +164,10 @@ def test_streams_end_when_the_hub_stops_and_free_their_watchers() -> None:
 
 def test_catching_up_is_scheduled_as_a_separate_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: WatchHarness) -> None:
-        askers, read = [], world.replica.read
+        callers, read = [], world.replica.read
 
         async def noted(query: Any) -> Any:
-            askers.append(CURRENT_CLIENT.get())
+            callers.append(CURRENT_CLIENT.get())
             return await read(query)
 
         monkeypatch.setattr(world.replica, "read", noted)
@@ -178,7 +178,7 @@ def test_catching_up_is_scheduled_as_a_separate_client(monkeypatch: pytest.Monke
         client.create(b"k", start_revision=1)
         await world.quiet()
         assert len(client.events()) == 100
-        assert set(askers) == {world.hub}
+        assert set(callers) == {world.hub}
 
     watching(scenario)
 

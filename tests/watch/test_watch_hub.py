@@ -55,7 +55,7 @@ def test_a_start_in_the_future_gets_nothing_earlier() -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", start_revision=4, progress_notify=True)
-        client.ask_progress()
+        client.request_progress()
         await client.received(1)
         for value in (b"2", b"3", b"4", b"5"):
             world.store.commit((b"k", value))
@@ -225,11 +225,11 @@ def test_progress_is_sent_to_idle_synced_watchers_that_requested_it() -> None:
 def test_requested_progress_follows_all_events_up_to_its_revision() -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()
-        client.ask_progress()  # no watchers, so no response
+        client.request_progress()  # no watchers, so no response
         client.create(b"k")
         await client.received(1)
         world.store.commit((b"k", b"v"))
-        client.ask_progress()
+        client.request_progress()
         _, event, progress = await client.received(3)
         assert event.events[0].kv.mod_revision == 2
         assert (progress.watch_id, progress.header.revision) == (-1, 2)
@@ -244,10 +244,10 @@ def test_a_progress_request_is_ignored_while_a_watcher_is_unsynced() -> None:
         await world.quiet()
         client = world.client()
         client.create(b"k", start_revision=1)
-        client.ask_progress()
+        client.request_progress()
         await world.quiet()
         assert [response.watch_id for response in client.responses] == [0, 0]
-        client.ask_progress()
+        client.request_progress()
         await world.quiet()
         assert client.responses[-1].watch_id == -1
 

@@ -91,7 +91,7 @@ def scenario(seed: int, limits: WatchLimits, kind: type[WatchClient]) -> Callabl
                 keys = rng.sample(range(60), rng.choice((1, 3, 40)))
                 write(etcd, *(op_put(b"%02d" % key, rng.randbytes(rng.choice((0, 20, 1600)))) for key in keys))
                 write(etcd, op_delete(b"%02d" % rng.randrange(60), rng.choice((b"", b"50", b"\0"))))
-                client.ask_progress()
+                client.request_progress()
             await asyncio.sleep(1000.0)
         return client
 

@@ -46,7 +46,7 @@ STEPS = st.one_of(
     st.tuples(st.just("burst"), st.integers(5, 60)),
     st.tuples(st.just("create"), client, create, st.sampled_from(STARTS)),
     st.tuples(st.just("cancel"), client, st.sampled_from([0, 1, 2, 5])),
-    st.tuples(st.just("ask_progress"), client),
+    st.tuples(st.just("request_progress"), client),
     st.tuples(st.just("stall"), client),
     st.tuples(st.just("read"), client),
     st.tuples(st.just("compact"), st.floats(0, 1), st.booleans()),
@@ -78,7 +78,7 @@ class WatchScenario:
             ),
             self.rng,
         )
-        self.store.told.append(self.hub.on_revision)
+        self.store.listeners.append(self.hub.on_revision)
         self.ended: list[tuple[WatchClient, StreamModel]] = []
 
     async def main(self) -> None:
@@ -124,14 +124,14 @@ class WatchScenario:
         if start > 0:
             start = max(1, self.store.revision + start - 100)
         fields = fields | {"start_revision": start}
-        model.asked.append(fields)
+        model.pending_creates.append(fields)
         one.create(**fields)
 
     async def cancel(self, number: int, watch_id: int) -> None:
         self.open[number][0].cancel(watch_id)
 
-    async def ask_progress(self, number: int) -> None:
-        self.open[number][0].ask_progress()
+    async def request_progress(self, number: int) -> None:
+        self.open[number][0].request_progress()
 
     async def stall(self, number: int) -> None:
         self.open[number][0].open.clear()
@@ -145,12 +145,12 @@ class WatchScenario:
 
     async def install(self, count: int, rows: bool) -> None:
         """Install a snapshot: many revisions at once, of which the oldest may be compacted."""
-        told, self.store.told = self.store.told, []
+        listeners, self.store.listeners = self.store.listeners, []
         await self.burst(count)
         if rows:
             self.store.compact(self.store.revision - count // 2)
-        self.store.told = told
-        told[0](self.store.revision)
+        self.store.listeners = listeners
+        listeners[0](self.store.revision)
 
     async def fail_reads(self, count: int) -> None:
         self.replica.errors += [self.rng.choice((NoLeader, ReadInterrupted))() for _ in range(count)]
@@ -205,7 +205,7 @@ WEIGHTS = {
     "burst": 3,
     "create": 10,
     "cancel": 3,
-    "ask_progress": 8,
+    "request_progress": 8,
     "stall": 3,
     "read": 5,
     "compact": 3,

@@ -24,14 +24,14 @@ class Run:
         self.rng = random.Random(seed)
         self.store = FakeStore()
         self.clients: list[WatchClient] = []
-        self.asked: list[list[dict[str, Any]]] = []  # per client, by watch id
+        self.create_requests: list[list[dict[str, Any]]] = []  # per client, by watch id
 
     async def main(self) -> None:
         rng = self.rng
         replica = SlowReplica(lambda: rng.choice((0.0, 0.001, 0.05)))
         limits = WatchLimits(stream_min_bytes=200, stream_max_bytes=rng.choice((300, 2000)), fragment_bytes=150)
         hub = WatchHub(replica, self.store, self.store, limits, rng)
-        self.store.told.append(hub.on_revision)
+        self.store.listeners.append(hub.on_revision)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(hub.run())]
             for _ in range(8):
@@ -39,7 +39,7 @@ class Run:
                 client = WatchClient(hub, delay_s=lambda pace_s=pace_s: rng.random() * pace_s)
                 tasks.append(group.create_task(client.run()))
                 self.clients.append(client)
-                self.asked.append([])
+                self.create_requests.append([])
             for _ in range(STEPS):
                 self.step()
                 if rng.random() < 0.6:
@@ -66,7 +66,7 @@ class Run:
             oldest = max(self.store.compact_revision, 1)
             self.store.compact(rng.randrange(oldest, self.store.revision + 1))
         else:
-            rng.choice(self.clients).ask_progress()
+            rng.choice(self.clients).request_progress()
 
     def create(self) -> None:
         rng = self.rng
@@ -82,14 +82,14 @@ class Run:
             "filters": rng.choice(([], [], [rpc.WatchCreateRequest.NOPUT])),
         }
         number = rng.randrange(len(self.clients))
-        self.asked[number].append(fields)
+        self.create_requests[number].append(fields)
         self.clients[number].create(**fields)
 
     def check(self) -> int:
         events = 0
-        for client, asked in zip(self.clients, self.asked, strict=True):
+        for client, requests in zip(self.clients, self.create_requests, strict=True):
             self.check_progress(client)
-            for watch_id, fields in enumerate(asked):
+            for watch_id, fields in enumerate(requests):
                 own = [r for r in client.responses if r.watch_id == watch_id]
                 events += self.check_watcher(own, fields)
         return events

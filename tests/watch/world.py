@@ -23,7 +23,7 @@ class WatchHarness:
         self.replica = SlowReplica()
         self.group = group
         self.hub = WatchHub(self.replica, self.store, self.store, limits, random.Random(1))
-        self.store.told.append(self.hub.on_revision)
+        self.store.listeners.append(self.hub.on_revision)
         self.running = group.create_task(self.hub.run())
         self.streams: list[asyncio.Task[None]] = []
 

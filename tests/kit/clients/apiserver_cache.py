@@ -196,13 +196,13 @@ class WatchCache:
         try:
             async with asyncio.timeout(wait_s):
                 while self.revision < wanted:
-                    await self._ask_progress()
+                    await self._request_progress()
                     await self._wait(wanted)
         except TimeoutError:
             raise CacheNotFresh(f"at {self.revision}, wanted {wanted}") from None
         return self.revision, dict(self.objects)
 
-    async def _ask_progress(self) -> None:
+    async def _request_progress(self) -> None:
         try:
             await self._send(progress_request=rpc.WatchProgressRequest())
         except STREAM_END_ERRORS:

@@ -154,15 +154,15 @@ def latest_acknowledged(controllers: list[Controller]) -> dict[bytes, tuple[int,
     """Return the last acknowledged revision of each key, and the value unless it is deleted."""
     found: dict[bytes, tuple[int, bytes | None]] = {}
     for controller in controllers:
-        for key, told in controller.acknowledged.items():
-            if told[0] > found.get(key, (0, None))[0]:
-                found[key] = told
+        for key, write in controller.acknowledged.items():
+            if write[0] > found.get(key, (0, None))[0]:
+                found[key] = write
     return found
 
 
-def assert_acknowledged(cache: WatchCache, told: dict[bytes, tuple[int, bytes | None]]) -> None:
+def assert_acknowledged(cache: WatchCache, acknowledged: dict[bytes, tuple[int, bytes | None]]) -> None:
     """Assert that the cache is not older than any acknowledged write of its keys."""
-    for key, (revision, value) in told.items():
+    for key, (revision, value) in acknowledged.items():
         if not key.startswith(cache.prefix):
             continue
         held = cache.objects.get(key)

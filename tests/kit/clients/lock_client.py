@@ -92,8 +92,8 @@ class LockClient:
         )
         call = stub(election.LeaderRequest(name=name), WAIT_S, self._metadata)
         try:
-            for told in call:
-                yield told.kv
+            for response in call:
+                yield response.kv
         except grpc.RpcError as error:
             raise to_rpc_failed(error) from None
         finally:

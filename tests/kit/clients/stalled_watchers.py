@@ -65,17 +65,17 @@ class StalledWatchers:
         """Open the window of the first stream again; return its responses up to ``revision``."""
         deadline = time.monotonic() + TIMEOUT_S
         first = next(iter(self._bodies))
-        told = self.responses[first]
+        received = self.responses[first]
         room = READ_BYTES
-        while last_of(told) < revision:
-            assert time.monotonic() < deadline, f"{revision} not reached: {last_of(told)}"
+        while last_of(received) < revision:
+            assert time.monotonic() < deadline, f"{revision} not reached: {last_of(received)}"
             if room >= READ_BYTES:
                 self._socket.sendall(h2.window_update(0, room) + h2.window_update(first, room))
                 room = 0
             data = self._socket.recv(READ_BYTES)
             room += len(data)
             self._take(data)
-        return told
+        return received
 
     def _take(self, data: bytes) -> None:
         frames, self._rest = h2.parse(self._rest + data)

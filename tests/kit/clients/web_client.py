@@ -67,9 +67,9 @@ def request(
     return WebRequest(method, path, query, dict(headers or {}), chunks)
 
 
-async def call_handler(handler: WebHandler, asked: WebRequest) -> RecordedResponse:
+async def call_handler(handler: WebHandler, web_request: WebRequest) -> RecordedResponse:
     answer = RecordedResponse()
-    await handler(asked, answer)
+    await handler(web_request, answer)
     answer.whole = True
     assert answer.status
     if answer.body_bytes is not None:

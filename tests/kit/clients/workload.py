@@ -31,7 +31,7 @@ class Writers:
 
     def __init__(self, cluster: Cluster, prefix: bytes, count: int = 8, value_bytes: int = 16):
         self.prefix = prefix
-        self.told = WriteOutcomes()
+        self.outcomes = WriteOutcomes()
         self._clients = [member.client for member in cluster.members]
         self._value_bytes = value_bytes
         self._stop = threading.Event()
@@ -74,20 +74,20 @@ class Writers:
                 self._stop.wait(0.02)
             else:
                 with self._lock:
-                    self.told.acknowledged[key] = (value, answer.header.revision)
+                    self.outcomes.acknowledged[key] = (value, answer.header.revision)
 
     def _note_refusal(self, key: bytes, value: bytes, error: RpcFailed) -> None:
         with self._lock:
             if error.outcome_unknown:
-                self.told.unknown[key] = value
+                self.outcomes.unknown[key] = value
             else:
-                self.told.refused[key] = str(error)
+                self.outcomes.refused[key] = str(error)
 
     def wait_for(self, more: int, timeout_s: float = 30.0) -> None:
         """Wait until ``more`` further writes have been acknowledged."""
-        target = len(self.told.acknowledged) + more
+        target = len(self.outcomes.acknowledged) + more
         eventually(
-            lambda: len(self.told.acknowledged) >= target or bool(self._failures),
+            lambda: len(self.outcomes.acknowledged) >= target or bool(self._failures),
             f"{more} more acknowledged writes",
             timeout_s,
         )
@@ -106,17 +106,17 @@ def read_all(client: EtcdClient, prefix: bytes, *, serializable: bool) -> dict[b
         start = page.kvs[-1].key + b"\0"
 
 
-def assert_writes_durable(told: WriteOutcomes, prefix: bytes, clients: Sequence[EtcdClient]) -> None:
+def assert_writes_durable(outcomes: WriteOutcomes, prefix: bytes, clients: Sequence[EtcdClient]) -> None:
     """Assert that every member has all acknowledged writes, and none that was rejected."""
     for client in clients:
         found = read_all(client, prefix, serializable=True)
-        lost = [key for key in told.acknowledged if key not in found]
+        lost = [key for key in outcomes.acknowledged if key not in found]
         assert not lost, f"{client.address} lost {len(lost)} acknowledged writes: {lost[:5]}"
-        for key, (value, revision) in told.acknowledged.items():
+        for key, (value, revision) in outcomes.acknowledged.items():
             kv = found[key]
             assert (kv.value, kv.mod_revision) == (value, revision), (client.address, key)
-        for key in found.keys() - told.acknowledged.keys():
-            assert key in told.unknown, (client.address, key, told.refused.get(key))
+        for key in found.keys() - outcomes.acknowledged.keys():
+            assert key in outcomes.unknown, (client.address, key, outcomes.refused.get(key))
 
 
 def assert_same_hash(cluster: Cluster) -> None:

@@ -33,7 +33,7 @@ class SingleEtcd:
     def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> rpc.RangeResponse:
         request = rpc.RangeRequest(key=key, range_end=range_end, **fields)
 
-        async def ask() -> rpc.RangeResponse:
+        async def read_range() -> rpc.RangeResponse:
             if not range_end:
                 return await self.kv.range(request)
             found = await self.kv.range_encoded(request)
@@ -41,7 +41,7 @@ class SingleEtcd:
                 return rpc.RangeResponse.FromString(b"".join(found.serialize()))
             return found
 
-        return asyncio.run(ask())
+        return asyncio.run(read_range())
 
     def keys(self, key: bytes, range_end: bytes = b"", **fields: Any) -> list[bytes]:
         return [kv.key for kv in self.range(key, range_end, **fields).kvs]

@@ -42,11 +42,11 @@ class FakeStatus:
     databases_near_quota: Sequence[admin_pb2.DatabaseUsage] = ()
     leader_priorities: dict[int, int] = field(default_factory=dict)
     port: int = 0
-    asked: int = field(default=0, init=False)
+    status_requests: int = field(default=0, init=False)
 
     def status(self, _request: Any, _context: Any) -> rpc_pb2.StatusResponse:
-        applied = self.applied[min(self.asked, len(self.applied) - 1)]
-        self.asked += 1
+        applied = self.applied[min(self.status_requests, len(self.applied) - 1)]
+        self.status_requests += 1
         return rpc_pb2.StatusResponse(
             header=rpc_pb2.ResponseHeader(cluster_id=self.cluster_id, member_id=self.member_id, revision=7),
             version="3.6.14",

@@ -42,7 +42,7 @@ class FakeStore:
     compact_started: int = -1  # rows below it are gone
     all_changes: list[FakeChange] = field(default_factory=list)
     latest: dict[bytes, FakeChange] = field(default_factory=dict)
-    told: list[Callable[[int], None]] = field(default_factory=list)
+    listeners: list[Callable[[int], None]] = field(default_factory=list)
     reads: int = 0
 
     def commit(self, *writes: tuple[bytes, bytes | None]) -> int:
@@ -63,8 +63,8 @@ class FakeStore:
                 change = FakeChange(self.revision, key, value, self.revision, 1, None)
             self.latest[key] = change
             self.all_changes.append(change)
-        for tell in self.told:
-            tell(self.revision)
+        for listener in self.listeners:
+            listener(self.revision)
         return self.revision
 
     def compact(self, revision: int, *, rows: bool = True) -> None:
@@ -195,7 +195,7 @@ class WatchClient:
         request = rpc.WatchCancelRequest(watch_id=watch_id)
         self._requests.put_nowait(rpc.WatchRequest(cancel_request=request))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         request = rpc.WatchProgressRequest()
         self._requests.put_nowait(rpc.WatchRequest(progress_request=request))
 

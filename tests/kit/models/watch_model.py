@@ -34,7 +34,7 @@ class StreamModel:
     """The model of one watch stream: its pending create requests and its active watchers."""
 
     store: FakeStore
-    asked: deque[dict[str, Any]] = field(default_factory=deque)
+    pending_creates: deque[dict[str, Any]] = field(default_factory=deque)
     active: dict[int, WatcherModel] = field(default_factory=dict)
     events: int = 0
     progress: int = 0
@@ -45,7 +45,7 @@ class StreamModel:
         for response in responses:
             self._judge(response)
         if complete:
-            assert not self.asked
+            assert not self.pending_creates
             for watch_id, one in self.active.items():
                 assert one.given == len(one.expected), (watch_id, one.expected[one.given])
                 assert not one.in_fragments
@@ -61,7 +61,7 @@ class StreamModel:
             self._progressed(response)
 
     def _created(self, response: rpc.WatchResponse) -> None:
-        fields = self.asked.popleft()
+        fields = self.pending_creates.popleft()
         reason = self._refusal(fields)
         assert response.cancel_reason == reason
         assert response.canceled == bool(reason)
@@ -138,11 +138,11 @@ class StreamModel:
         assert response.compact_revision == 0 < revision
         if response.watch_id == -1:
             assert self.active
-            told = list(self.active.values())
+            notified = list(self.active.values())
         else:
-            told = [self.active[response.watch_id]]
-            assert told[0].fields.get("progress_notify")
-        for one in told:
+            notified = [self.active[response.watch_id]]
+            assert notified[0].fields.get("progress_notify")
+        for one in notified:
             assert revision >= one.fields.get("start_revision", 0)
             assert not one.in_fragments
             owed = one.expected[one.given :]

@@ -36,7 +36,7 @@ class RecordingHandler:
         self.disconnected: list[tuple[int, str]] = []
         self.rejected: list[str] = []
         self.removed: set[int] = set()
-        self.told_removed: list[int] = []
+        self.removal_notices: list[int] = []
         self.errors: list[BaseException] = []
         self.answer: Callable[[int, str, bytes], PeerCallResult] = lambda _, method, payload: method.encode() + payload
 
@@ -62,7 +62,7 @@ class RecordingHandler:
         return member_id in self.removed
 
     def on_removed_from_cluster(self, member_id: int) -> None:
-        self.told_removed.append(member_id)
+        self.removal_notices.append(member_id)
 
     def on_rejected(self, address: str, reason: str) -> None:
         self.rejected.append(reason)

@@ -84,12 +84,12 @@ class SimTransaction:
         return await self._conversation.begin(pb.TransactRequest(begin=begin), None)
 
     async def execute(self, sql: str, *runs: Parameters) -> pb.TransactResponse:
-        return await self.ask(execute=statement(sql, *runs))
+        return await self.send(execute=statement(sql, *runs))
 
     async def commit(self) -> pb.TransactResponse:
-        return await self.ask(commit=pb.TransactRequest.Commit())
+        return await self.send(commit=pb.TransactRequest.Commit())
 
-    async def ask(self, **request: Any) -> pb.TransactResponse:
+    async def send(self, **request: Any) -> pb.TransactResponse:
         return await self._conversation.forward(pb.TransactRequest(**request), None)
 
     async def give_up(self) -> None:

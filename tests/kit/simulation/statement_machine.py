@@ -39,7 +39,7 @@ class StatementMachine:
         pass
 
     def reload_state(self, session: SqlConnection) -> None:
-        raise AssertionError("only a machine that remembers is told")
+        raise AssertionError("only a state machine with in-memory state is reloaded")
 
     def set_quota(self, quota_bytes: int) -> None:
         pass

@@ -68,8 +68,8 @@ class SimWitness:
         settings = WitnessSettings(
             secret=SECRET,
             listen_addresses=(f"{self.name}:2380",),
-            report=self._told,
-            warn=self._told,
+            report=self._record_event,
+            warn=self._record_event,
             limits=self.limits(),
             log_limits=self.tail,
             storage_limits=SMALL_STORAGE,
@@ -99,7 +99,7 @@ class SimWitness:
     def stopped(self, error: BaseException) -> None:
         """A hook for subclasses, called with the error that stopped the witness."""
 
-    def _told(self, event: str, fields: dict[str, Any]) -> None:
+    def _record_event(self, event: str, fields: dict[str, Any]) -> None:
         self.log.append((event, fields))
         self._trace(f"{event} {fields}")
 
