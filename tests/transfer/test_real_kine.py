@@ -16,6 +16,7 @@ from harness.etcd_client import EtcdClient
 from harness.ports import free_ports
 from harness.processes import eventually, spawn
 from harness.toolchains import go_program
+from tests.interop import INTEROP
 from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter
 from tests.transfer.reading import keyspace
 
@@ -27,7 +28,7 @@ ALL = (b"/registry/", b"/registry0")
 
 @pytest.fixture(scope="module")
 def program(request: pytest.FixtureRequest) -> Path:
-    return go_program("kine", PACKAGE, build=request.config.getoption("--long"))
+    return go_program("kine", PACKAGE, build=request.config.getoption("--long"), beside=INTEROP)
 
 
 @contextmanager
