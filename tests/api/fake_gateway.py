@@ -96,7 +96,7 @@ class FakeGateway:
             yield ChunkedMessage([part.SerializeToString()])
             await asyncio.sleep(1.0)
 
-    async def snapshot(self, _asked: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
+    async def snapshot(self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         parts = [rpc.SnapshotResponse(remaining_bytes=left, blob=b"x") for left in (2, 1, 0)]
         await send(parts[0])
         await send([part.SerializeToString() for part in parts[1:]])

@@ -39,13 +39,13 @@ def channel(member: ServerProcess) -> Iterator[grpc.Channel]:
         yield channel
 
 
-def reflect(channel: grpc.Channel, **asked: str) -> Any:
+def reflect(channel: grpc.Channel, **fields: str) -> Any:
     stub = channel.stream_stream(
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         request_serializer=lambda message: message.SerializeToString(),
         response_deserializer=reflection.ServerReflectionResponse.FromString,
     )
-    return next(stub(iter([reflection.ServerReflectionRequest(**asked)]), timeout=TIMEOUT_S))
+    return next(stub(iter([reflection.ServerReflectionRequest(**fields)]), timeout=TIMEOUT_S))
 
 
 def methods(channel: grpc.Channel) -> dict[str, descriptor_pb2.MethodDescriptorProto]:

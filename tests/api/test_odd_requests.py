@@ -70,28 +70,28 @@ def call(member: ServerProcess, *fields: tuple[bytes, bytes], message: bytes = b
 
 
 def test_a_client_api_version_that_is_not_utf_8_is_refused(member: ServerProcess) -> None:
-    told = call(member, (b"client-api-version", b"3.\xff"), message=h2.message(b""))
-    assert told == "etcdserver: invalid client api version"
+    error_text = call(member, (b"client-api-version", b"3.\xff"), message=h2.message(b""))
+    assert error_text == "etcdserver: invalid client api version"
 
 
 def test_a_grpc_call_without_post_is_refused(member: ServerProcess) -> None:
-    told = call(member, method=b"PUT")
-    assert told == 'Received a HEADERS frame with :method "PUT" which should be POST'
+    error_text = call(member, method=b"PUT")
+    assert error_text == 'Received a HEADERS frame with :method "PUT" which should be POST'
 
 
 def test_two_compressed_messages_in_one_are_refused(member: ServerProcess) -> None:
     packed = gzip.compress(b"") * 2
     envelope = b"\1" + len(packed).to_bytes(4, "big")
-    told = call(member, (b"grpc-encoding", b"gzip"), message=envelope + packed)
-    assert told == "grpc: failed to decompress the received message: more than one"
+    error_text = call(member, (b"grpc-encoding", b"gzip"), message=envelope + packed)
+    assert error_text == "grpc: failed to decompress the received message: more than one"
 
 
 def test_an_oversized_object_on_a_json_stream_is_refused(member: ServerProcess) -> None:
     connection = http.client.HTTPConnection(member.address.client, timeout=TIMEOUT_S)
     with closing(connection):
         connection.request("POST", "/v3/watch", b'{"create_request": {"key": "' + b"A" * 5_000_000)
-        told = json.loads(connection.getresponse().read())
-    assert re.fullmatch(r"an object has more than \d+ bytes", told["message"])
+        body = json.loads(connection.getresponse().read())
+    assert re.fullmatch(r"an object has more than \d+ bytes", body["message"])
 
 
 def test_a_watch_from_a_negative_revision_is_compacted(member: ServerProcess) -> None:

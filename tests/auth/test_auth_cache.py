@@ -160,10 +160,10 @@ def test_listeners_are_notified_at_apply_and_waiters_after_the_reload(tmp_path: 
     leader.become_leader()
     follower.apply(leader.add_user_batch("alice"))
     follower.reload_state()  # loaded, but ``wait_for_change`` has not consumed it
-    told: list[bool] = []
-    follower.auth_cache.subscribe(lambda: told.append(True))
+    notifications: list[bool] = []
+    follower.auth_cache.subscribe(lambda: notifications.append(True))
     follower.apply(leader.add_user_batch("bob"))
-    assert told
+    assert notifications
 
     async def wait() -> None:
         known = asyncio.ensure_future(follower.auth_cache.wait_for_change())

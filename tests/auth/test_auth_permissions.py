@@ -139,35 +139,40 @@ DENIED_FOR_BOB: dict[str, RequestSender] = {
     "see a key of a lease": list_lease_keys(b"rk", b"zl"),
     "list leases": list_leases,
 }
-ALL_REQUESTS = {**PERMITTED_FOR_BOB, **{f"not for bob: {name}": ask for name, ask in DENIED_FOR_BOB.items()}}
+ALL_REQUESTS = {
+    **PERMITTED_FOR_BOB,
+    **{f"not for bob: {name}": send_request for name, send_request in DENIED_FOR_BOB.items()},
+}
 
 
-@pytest.mark.parametrize("ask", PERMITTED_FOR_BOB.values(), ids=PERMITTED_FOR_BOB)
-def test_permitted_requests_succeed(etcd: SingleAuth, ask: RequestSender) -> None:
-    ask(etcd, etcd.who("bob"))
+@pytest.mark.parametrize("send_request", PERMITTED_FOR_BOB.values(), ids=PERMITTED_FOR_BOB)
+def test_permitted_requests_succeed(etcd: SingleAuth, send_request: RequestSender) -> None:
+    send_request(etcd, etcd.who("bob"))
 
 
-@pytest.mark.parametrize("ask", DENIED_FOR_BOB.values(), ids=DENIED_FOR_BOB)
-def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: RequestSender) -> None:
+@pytest.mark.parametrize("send_request", DENIED_FOR_BOB.values(), ids=DENIED_FOR_BOB)
+def test_denied_requests_have_no_effect(etcd: SingleAuth, send_request: RequestSender) -> None:
     revision = etcd.machine.revision
     with pytest.raises(refusals.PermissionDenied):
-        ask(etcd, etcd.who("bob"))
+        send_request(etcd, etcd.who("bob"))
     assert etcd.machine.revision == revision
     assert LeaseStore(etcd.replica, etcd.machine).load(etcd.replica.session) == [(1, 60), (2, 60)]
 
 
-@pytest.mark.parametrize("ask", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
-def test_root_may_make_every_request(etcd: SingleAuth, ask: RequestSender) -> None:
-    ask(etcd, etcd.root)
+@pytest.mark.parametrize("send_request", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
+def test_root_may_make_every_request(etcd: SingleAuth, send_request: RequestSender) -> None:
+    send_request(etcd, etcd.root)
 
 
-@pytest.mark.parametrize("ask", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
+@pytest.mark.parametrize("send_request", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
 @pytest.mark.parametrize("forwarded", [False, True])
-def test_an_anonymous_caller_may_make_no_request(etcd: SingleAuth, ask: RequestSender, forwarded: bool) -> None:
+def test_an_anonymous_caller_may_make_no_request(
+    etcd: SingleAuth, send_request: RequestSender, forwarded: bool
+) -> None:
     etcd.replica.forwards = forwarded
     for caller in (None, Caller("", 0)):
         with pytest.raises(refusals.UserEmpty):
-            ask(etcd, caller)
+            send_request(etcd, caller)
 
 
 REQUESTS_WITHOUT_KEYS = {
@@ -334,11 +339,11 @@ def test_a_streamed_range_continues_while_users_change(
         pieces: list[bytes] = []
         if streamed:
 
-            async def tell(piece: EncodedRangeResponse) -> None:
+            async def send_part(piece: EncodedRangeResponse) -> None:
                 pieces.append(b"".join(piece.serialize()))
                 await add_somebody()
 
-            await etcd.kv.range_stream(request, etcd.who("bob"), tell)
+            await etcd.kv.range_stream(request, etcd.who("bob"), send_part)
             return b"".join(pieces)
         found = await etcd.kv.range_encoded(request, etcd.who("bob"), allow_lazy=True)
         assert isinstance(found, LazyRangeResponse)

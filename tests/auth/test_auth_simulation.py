@@ -104,7 +104,7 @@ class RoleModel:
         self._random = random.Random(f"{seed}/story")
         self._root = self._alice = ""
         self._granted = False
-        self.told: list[str] = []
+        self.history: list[str] = []
 
     async def begin(self) -> None:
         for request in SETUP_REQUESTS:
@@ -147,13 +147,13 @@ class RoleModel:
         if not self._granted:
             request, method = grant_role("alice", "as"), "Auth/UserGrantRole"
         outcome = await self._try(method, request, self._root)
-        self.told.append(f"{method}: {outcome}")
+        self.history.append(f"{method}: {outcome}")
         if outcome == "done":
             self._granted = not self._granted
         elif outcome == "unknown":
             # It may still take effect later, so follow it with a call that is certain to come
             # after.
-            await call_until_response(self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root)
+            await call_until_response(self._cluster, "Auth/UserAdd", _nobody(len(self.history)), self._root)
             answer = await call_until_response(
                 self._cluster, "Auth/UserGet", rpc.AuthUserGetRequest(name="alice"), self._root
             )
@@ -162,16 +162,16 @@ class RoleModel:
             assert outcome == "down", outcome
 
     async def _write(self) -> None:
-        await self._ask("KV/Put", rpc.PutRequest(key=b"a"))
+        await self._check_access("KV/Put", rpc.PutRequest(key=b"a"))
 
     async def _read(self) -> None:
-        await self._ask("KV/Range", rpc.RangeRequest(key=b"a"))
+        await self._check_access("KV/Range", rpc.RangeRequest(key=b"a"))
 
-    async def _ask(self, method: str, request: Any) -> None:
+    async def _check_access(self, method: str, request: Any) -> None:
         outcome = await self._try(method, request, self._alice)
-        self.told.append(f"{method}: {outcome}, granted: {self._granted}")
+        self.history.append(f"{method}: {outcome}, granted: {self._granted}")
         expected = "done" if self._granted else "PermissionDenied"
-        assert outcome in (expected, "down", "unknown"), self.told[-5:]
+        assert outcome in (expected, "down", "unknown"), self.history[-5:]
 
     async def _intrude(self) -> None:
         outcome = await self._try("KV/Range", rpc.RangeRequest(key=b"a"), "")
@@ -180,7 +180,7 @@ class RoleModel:
     async def _disturb(self) -> None:
         cluster, member = self._cluster, self._random.choice(self._cluster.members)
         kind = self._random.choice(("crash", "start", "isolate", "heal", "heal", "wait"))
-        self.told.append(f"{kind} {member.name}")
+        self.history.append(f"{kind} {member.name}")
         if kind == "crash" and all(other.up for other in others_than(cluster, member)):
             if member.up:
                 await member.crash()
@@ -225,9 +225,9 @@ def test_every_member_reflects_acknowledged_auth_changes(seed: int, tmp_path: Pa
             assert state == await member.replica.read_committed(tables.load_state)
             states.append(state)
         assert states[0] == states[1] == states[2]
-        asked = [line for line in story.told if line.startswith("KV/")]
-        assert any(": done" in line for line in asked), story.told
-        assert any(": PermissionDenied" in line for line in asked), story.told
+        kv_calls = [line for line in story.history if line.startswith("KV/")]
+        assert any(": done" in line for line in kv_calls), story.history
+        assert any(": PermissionDenied" in line for line in kv_calls), story.history
         await cluster.stop()
 
     run_virtual(main, limit_s=LIMIT_S)

@@ -132,7 +132,7 @@ def test_the_gateway_ignores_client_certificates(ca: Authority, cluster: Cluster
 
 
 def test_sql_over_http_accepts_certificates_and_passwords(ca: Authority, cluster: Cluster) -> None:
-    def ask(name: str, **headers: str) -> int:
+    def query_status(name: str, **headers: str) -> int:
         pair = ca.issue(name)
         context = ssl.create_default_context(cafile=str(ca.path))
         context.load_cert_chain(pair.certificate, pair.key)
@@ -145,12 +145,12 @@ def test_sql_over_http_accepts_certificates_and_passwords(ca: Authority, cluster
             return refused.code
 
     password = base64.b64encode(b"root:secret").decode()
-    assert ask("root") == 200
-    assert ask("alice") == ask("stranger") == 403
-    assert ask("stranger", Authorization=f"Basic {password}") == 200
+    assert query_status("root") == 200
+    assert query_status("alice") == query_status("stranger") == 403
+    assert query_status("stranger", Authorization=f"Basic {password}") == 200
     with client_of(ca, cluster.members[0], "root") as root:
         root.call(add_user("newcomer", "x"))  # invalidates earlier tokens
-    assert ask("stranger", Authorization=f"Basic {password}") == 200
+    assert query_status("stranger", Authorization=f"Basic {password}") == 200
 
 
 def test_a_member_without_the_private_key_verifies_tokens_but_issues_none(ca: Authority, cluster: Cluster) -> None:

@@ -60,8 +60,8 @@ def test_coverage_matches_that_of_the_individual_keys(seed: int) -> None:
         key, end = random.choice(KEYS), random.choice([*KEYS, b"", NO_END])
         if not is_valid_range(key, end):
             continue
-        asked = [one for one in KEYS if held(one, key, end)]
-        all_held = all(any(held(one, *pair) for pair in granted) for one in asked)
+        requested_keys = [one for one in KEYS if held(one, key, end)]
+        all_held = all(any(held(one, *pair) for pair in granted) for one in requested_keys)
         if united.covers(key, end):
             assert all_held
         elif all_held:

@@ -206,8 +206,8 @@ def test_an_accidentally_dropped_table_is_restored(tmp_path: Path) -> None:
         endpoint = f"--endpoints={cluster.endpoints[0]}"
         with closing(database(cluster, "app", create=True)) as app:
             app.executescript("CREATE TABLE t(n); INSERT INTO t VALUES(1), (2)")
-            told = json.loads(snapshot("save", path, endpoint, "--output=json"))
-            assert told[0]["databases"] == ["etcd", "app"]
+            saved = json.loads(snapshot("save", path, endpoint, "--output=json"))
+            assert saved[0]["databases"] == ["etcd", "app"]
             app.executescript("DROP TABLE t; CREATE TABLE other(x)")
             snapshot("restore", path, "--database=app", "--as=app-before", endpoint)
             assert app.execute("SELECT name FROM sqlite_schema").fetchall() == [("other",)]

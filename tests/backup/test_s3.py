@@ -329,12 +329,12 @@ def test_a_cluster_is_backed_up_to_a_bucket_and_restored(proxy: FaultInjectingPr
             app.commit()
             data = app.execute("SELECT data FROM t").fetchone()
         endpoint = f"--endpoints={old.endpoints[0]}"
-        (told,) = json.loads(snapshot("save", f"--dir={place}", endpoint, "-o", "json"))
-        assert told["size_bytes"] > 20_000_000
+        (saved,) = json.loads(snapshot("save", f"--dir={place}", endpoint, "-o", "json"))
+        assert saved["size_bytes"] > 20_000_000
     (row,) = json.loads(snapshot("list", f"--dir={place}", "-o", "json"))
-    assert (row["name"], row["size_bytes"]) == (told["name"], told["size_bytes"])
+    assert (row["name"], row["size_bytes"]) == (saved["name"], saved["size_bytes"])
     with Cluster(Dqlite(), 1) as new:  # its server finds the service as this process does
-        new.members[0].command.append(f"--restore={place}/{told['name']}")
+        new.members[0].command.append(f"--restore={place}/{saved['name']}")
         new.start()
         with closing(dqlite_py.connect(f"dqlite://{new.endpoints[0]}/app")) as app:
             assert app.execute("SELECT data FROM t").fetchone() == data

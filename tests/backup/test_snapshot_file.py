@@ -246,8 +246,8 @@ def test_snapshot_status_shows_the_contents(saved: Path, capsys: pytest.CaptureF
     found = json.loads(capsys.readouterr().out)
     size_bytes = (saved.parent / "app").stat().st_size
     assert found["databases"][1] == {"name": "app", "size_bytes": size_bytes}
-    told = found["time"], found["revision"], found["compact_revision"], found["whole"]
-    assert told == ("2023-11-14T22:13:20Z", 5, 3, True)
+    summary = found["time"], found["revision"], found["compact_revision"], found["whole"]
+    assert summary == ("2023-11-14T22:13:20Z", 5, 3, True)
     assert main(["snapshot", "status", str(saved)]) == 0
     table = capsys.readouterr().out
     assert "2023-11-14T22:13:20Z" in table

@@ -67,16 +67,16 @@ def test_a_file_given_as_the_snapshot_directory_is_refused(tmp_path: Path, capsy
         (["prune", f"--dir={file}/edge"], "use a directory"),
     ):
         assert main(["snapshot", *arguments]) == 1
-        (told,) = capsys.readouterr().err.splitlines()
-        assert "is a file" in told
-        assert remedy in told
+        (error_line,) = capsys.readouterr().err.splitlines()
+        assert "is a file" in error_line
+        assert remedy in error_line
 
 
 def test_a_member_name_is_not_blamed_while_no_server_responds(capsys) -> None:
     assert main(["member", "remove", "n3", "--endpoints", "127.0.0.1:1"]) == 2
-    told = capsys.readouterr().err
-    assert "'n3'" in told
-    assert "127.0.0.1:1" in told
+    stderr = capsys.readouterr().err
+    assert "'n3'" in stderr
+    assert "127.0.0.1:1" in stderr
 
 
 @pytest.mark.parametrize(
@@ -128,11 +128,11 @@ def test_options_before_the_command_get_a_hint(capsys) -> None:
     assert "dqlite-py status --endpoints" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("piped", "told"), [("", "NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")])
-def test_a_password_is_not_asked_for_without_a_terminal(piped: str, told: str) -> None:
-    asked = "member list --user=root --endpoints=127.0.0.1:1"
+@pytest.mark.parametrize(("piped", "expected_error"), [("", "NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")])
+def test_there_is_no_password_prompt_without_a_terminal(piped: str, expected_error: str) -> None:
+    arguments = "member list --user=root --endpoints=127.0.0.1:1"
     done = subprocess.run(
-        [sys.executable, "-m", "dqlite_py", *asked.split()],
+        [sys.executable, "-m", "dqlite_py", *arguments.split()],
         input=piped,
         capture_output=True,
         text=True,
@@ -140,7 +140,7 @@ def test_a_password_is_not_asked_for_without_a_terminal(piped: str, told: str) -
         check=False,
     )
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
-    assert told in done.stderr
+    assert expected_error in done.stderr
 
 
 def test_a_refusal_is_one_line_and_exit_code_1(tmp_path, capsys) -> None:

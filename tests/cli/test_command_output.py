@@ -47,9 +47,9 @@ def test_an_interrupted_command_prints_no_traceback() -> None:
         with subprocess.Popen(
             [*COMMAND, "member", "list", "--endpoints", endpoint], stderr=subprocess.PIPE, cwd=REPOSITORY
         ) as process:
-            asked, _ = silent.accept()
+            accepted, _ = silent.accept()
             process.send_signal(signal.SIGINT)
             assert eventually(lambda: process.poll() is not None, "it ends", 5)
             assert process.stderr is not None
             assert b"Traceback" not in process.stderr.read()
-            asked.close()
+            accepted.close()

@@ -128,9 +128,9 @@ def test_etcds_variables_work_and_warn_when_overridden() -> None:
     assert config.member.name == "variable"
     assert config.serving.watch_progress_interval_s == 5.0
     assert config.raft.heartbeat_interval_ms == 60
-    told = notices(config)
-    assert set(told) == {"ETCD_MAX_WALS", "ETCD_PORT", "ETCD_HEARTBEAT_INTERVAL"}
-    assert "--heartbeat-interval" in told["ETCD_HEARTBEAT_INTERVAL"]
+    notice_by_name = notices(config)
+    assert set(notice_by_name) == {"ETCD_MAX_WALS", "ETCD_PORT", "ETCD_HEARTBEAT_INTERVAL"}
+    assert "--heartbeat-interval" in notice_by_name["ETCD_HEARTBEAT_INTERVAL"]
 
 
 def test_the_newer_name_wins() -> None:

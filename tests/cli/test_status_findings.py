@@ -205,7 +205,7 @@ def test_a_certificate_that_expires_within_30_days(
 
 
 @pytest.mark.parametrize(
-    ("port", "kind", "begins_days", "ends_days", "told"),
+    ("port", "kind", "begins_days", "ends_days", "expected_finding"),
     [
         ("peer", "server", -300, 20, "expires in 19 days"),
         ("peer", "authority", -300, -1, "--peer-trusted-ca-file"),
@@ -216,15 +216,15 @@ def test_a_certificate_that_expires_within_30_days(
     ],
 )
 def test_findings_about_the_certificates_that_a_server_reports(
-    port: str, kind: str, begins_days: int, ends_days: int, told: str, capsys
+    port: str, kind: str, begins_days: int, ends_days: int, expected_finding: str, capsys
 ) -> None:
     now_s = int(time.time())
     begins_s, ends_s = now_s + begins_days * DAY_S, now_s + ends_days * DAY_S
     file = admin_pb2.DatedFile(port=port, kind=kind, name="n1", begins_s=begins_s, ends_s=ends_s)
     with fake_status_servers(FakeStatus(1, "n1", files=[file])) as endpoints:
         code, _, lines = status(capsys, endpoints)
-    assert (code, len(lines)) == (bool(told), bool(told))
-    assert told in "".join(lines)
+    assert (code, len(lines)) == (bool(expected_finding), bool(expected_finding))
+    assert expected_finding in "".join(lines)
 
 
 def test_an_expired_certificate_is_the_reason_given(tmp_path: Path, capsys) -> None:

@@ -105,19 +105,19 @@ def test_the_foreign_keys_argument_enables_foreign_keys(driver: Driver) -> None:
 
 
 # --- connection state -----------------------------------------------------------------------------
-@pytest.mark.parametrize("told", ["SELECT last_insert_rowid(), changes()", "SELECT * FROM told"])
+@pytest.mark.parametrize("query", ["SELECT last_insert_rowid(), changes()", "SELECT * FROM told"])
 def test_change_counters_reflect_only_the_connections_own_statements(
-    driver: Driver, connection: Any, told: str
+    driver: Driver, connection: Any, query: str
 ) -> None:
     connection.execute("CREATE VIEW told AS SELECT last_insert_rowid(), changes()")
     connection.execute("INSERT INTO parent(name) VALUES('bob'), ('eve')")
-    assert first_row(connection, told) == (3, 2)
+    assert first_row(connection, query) == (3, 2)
     connection.commit()
     other = driver.connect()
-    assert first_row(other, told) == (0, 0)
+    assert first_row(other, query) == (0, 0)
     other.execute("INSERT INTO parent VALUES(20, 'tom')")
     other.commit()
-    assert first_row(connection, told) == (3, 2)
+    assert first_row(connection, query) == (3, 2)
     connection.execute("INSERT INTO child VALUES(last_insert_rowid())")
     assert first_row(connection, "SELECT max(of) FROM child") == (3,)
     connection.execute("UPDATE parent SET name = 'x' WHERE id = 99")
@@ -556,8 +556,8 @@ def test_every_use_of_a_closed_connection_raises(driver: Driver) -> None:
 def test_statements_are_traced(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
         not_applicable("the twin has no such method")
-    told: list[str] = []
-    connection.set_trace_callback(told.append)
+    traced: list[str] = []
+    connection.set_trace_callback(traced.append)
     connection.execute("INSERT INTO parent VALUES(7, 'eve')")
     connection.execute("SELECT 1")
     connection.commit()
@@ -565,7 +565,7 @@ def test_statements_are_traced(driver: Driver, connection: Any) -> None:
     connection.set_trace_callback(None)
     connection.execute("SELECT 2")
     wanted = ["BEGIN", "INSERT INTO parent VALUES(7, 'eve')", "SELECT 1", "COMMIT"]
-    assert [text.strip() for text in told] == [*wanted, "CREATE TABLE more(a)"]
+    assert [text.strip() for text in traced] == [*wanted, "CREATE TABLE more(a)"]
 
 
 @pytest.mark.parametrize("level", ["IMMEDIATE", "EXCLUSIVE"])

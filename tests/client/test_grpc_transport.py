@@ -89,8 +89,8 @@ def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
         for flags, name, value in ((0, b":status", b"200"), (frames.END_STREAM, b"grpc-status", b"0"))
     )
     body = frames.encode_frame(frames.DATA, 0, 1, frame_message(response.SerializeToString(), gzip=False))
-    asked = frames.encode_ping(b"12345678", acknowledges=False)
-    sock = ScriptedSocket(frames.encode_settings([]), heads + body + asked, asked + trailers, writes=3)
+    ping = frames.encode_ping(b"12345678", acknowledges=False)
+    sock = ScriptedSocket(frames.encode_settings([]), heads + body + ping, ping + trailers, writes=3)
     assert call_execute(sock, sql_pb2.ExecuteRequest(), 5.0) == response
 
 
@@ -284,13 +284,13 @@ def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
 
 def test_a_cached_query_returns_all_rows_when_its_result_grows(own: DriverAndFake) -> None:
     connection = connect_with_table(own, autocommit=True)
-    ask = "SELECT a FROM t WHERE a > ?"
+    query = "SELECT a FROM t WHERE a > ?"
     for rows in (0, 1, 3_000):
         before = connection.execute("SELECT max(a) FROM t").fetchone()[0] or 0
         new = [(number,) for number in range(before + 1, rows + 1)]
         connection.executemany("INSERT INTO t VALUES (?)", new) if new else None
         for _ in range(2):
-            assert len(connection.execute(ask, (0,)).fetchall()) == rows
+            assert len(connection.execute(query, (0,)).fetchall()) == rows
     assert connection.execute("SELECT a AS b FROM t WHERE a > ?", (2_999,)).fetchall() == [(3_000,)]
 
 

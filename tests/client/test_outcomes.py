@@ -418,7 +418,7 @@ def test_permission_denied_is_not_retried(own: DriverAndFake) -> None:
 
 
 def test_tasks_can_share_a_connection(service: FakeSql) -> None:
-    async def ask() -> list[int]:
+    async def run_queries() -> list[int]:
         async with client.aconnect(service.url(f"turns{len(service.calls)}")) as connection:
             await connection.execute("CREATE TABLE t (a)")  # the transaction stays open
 
@@ -429,7 +429,7 @@ def test_tasks_can_share_a_connection(service: FakeSql) -> None:
 
             return await asyncio.gather(*map(double, range(50)))
 
-    assert asyncio.run(ask()) == [number * 2 for number in range(50)]
+    assert asyncio.run(run_queries()) == [number * 2 for number in range(50)]
 
 
 def test_a_connection_reports_what_a_cancelled_task_has_lost(service: FakeSql) -> None:
@@ -483,10 +483,10 @@ def test_a_blob_shares_its_connection_with_other_tasks(service: FakeSql) -> None
             await connection.execute("INSERT INTO t VALUES (zeroblob(9))")
             blob = await connection.blobopen("t", "a", 1)
 
-            async def ask(number: int) -> Any:
+            async def select(number: int) -> Any:
                 return await (await connection.execute("SELECT ?", (number,))).fetchone()
 
-            answers = await asyncio.gather(blob.write(b"abc"), ask(1), blob.write(b"def"), ask(2))
+            answers = await asyncio.gather(blob.write(b"abc"), select(1), blob.write(b"def"), select(2))
             assert answers == [None, (1,), None, (2,)]
             blob.seek(0)
             assert await blob.read() == b"abcdef\0\0\0"

@@ -88,8 +88,8 @@ def test_values_of_a_wrong_type_are_refused_as_by_sqlite3(wrong: dict[str, Any])
 
 
 def test_numbers_may_be_written_as_text() -> None:
-    asked = [Settings.parse("dqlite:///app?timeout=7"), Settings.parse("dqlite://", timeout="7")]
-    assert [one.timeout_s for one in asked] == [7, 7]
+    parsed = [Settings.parse("dqlite:///app?timeout=7"), Settings.parse("dqlite://", timeout="7")]
+    assert [one.timeout_s for one in parsed] == [7, 7]
 
 
 @pytest.mark.parametrize("text", ["linearizable", "local", "bounded(0.5)", "bounded(10)"])

@@ -147,12 +147,12 @@ def test_a_serializable_connection_cannot_write_after_a_stale_read(service: Fake
 
 def test_many_new_objects_are_inserted_in_one_statement_and_get_their_keys(engine: Engine) -> None:
     drinks = [Drink(name=str(number)) for number in range(300)]
-    told = []
-    event.listen(engine, "before_cursor_execute", lambda *arguments: told.append(arguments[2]))
+    statements = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
     with Session(engine) as session:
         session.add_all(drinks)
         session.flush()
-        assert told == ["INSERT INTO drink (name) VALUES (?) RETURNING id"]
+        assert statements == ["INSERT INTO drink (name) VALUES (?) RETURNING id"]
         found = session.execute(select(DRINK.c.id, DRINK.c.name)).all()
         assert sorted(found) == [(drink.id, drink.name) for drink in drinks]
 

@@ -266,8 +266,8 @@ def test_initial_cluster_state_existing_never_creates_a_cluster(caplog: pytest.L
 
 def test_probes_without_the_token_are_rejected() -> None:
     async def main() -> None:
-        site, asked = ScriptedNetwork(), []
-        await site.script_server("n1", lambda kind: reply_with(asked.append(kind)))
+        site, request_kinds = ScriptedNetwork(), []
+        await site.script_server("n1", lambda kind: reply_with(request_kinds.append(kind)))
         node, url = site.network.node("n2"), "http://n1:2380"
         request = [DESCRIBE_REQUEST, candidate("n2").to_list()]
         for key, expected in (
@@ -279,6 +279,6 @@ def test_probes_without_the_token_are_rejected() -> None:
         pretended = replace(derive_probe_key(ClusterToken.parse("another")), token_id=TOKEN.id)
         with pytest.raises(ProbeRejected, match="token"):
             await send_probe(node, url, pretended, request, random.randbytes)
-        assert asked == []
+        assert request_kinds == []
 
     run_virtual(main)

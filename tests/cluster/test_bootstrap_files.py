@@ -76,11 +76,11 @@ def test_a_returned_disk_id_survives_any_power_cut() -> None:
     for cut in range(12):
         disk, datadir = directory()
         disk.cut_power_at = disk.changes + cut
-        told = None
+        returned_id = None
         try:
-            told = origins.ensure_disk_id(datadir, Random(1).randbytes)
+            returned_id = origins.ensure_disk_id(datadir, Random(1).randbytes)
         except PowerCut:
             assert cut < 11
         disk.crash()
         found = origins.ensure_disk_id(DataDir.open(disk, "/d"), Random(2).randbytes)
-        assert told in {None, found}
+        assert returned_id in {None, found}

@@ -117,8 +117,8 @@ def test_a_server_that_lost_its_disk_is_refused_until_it_is_removed(cluster: Clu
     cluster.members[0].client.put(b"k", b"v")
     founder = next(one for one in cluster.members if b"created a cluster" in one.log())
     other, another = [one for one in cluster.members if one is not founder]
-    for lost, asked in ((other, another), (founder, other)):
-        comes_back_without_its_data(lost, asked)
+    for lost, survivor in ((other, another), (founder, other)):
+        comes_back_without_its_data(lost, survivor)
         cluster.wait_voters()
         assert lost.client.get(b"k") == b"v"
     assert len(founder.client.members().members) == 3

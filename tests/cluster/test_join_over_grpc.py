@@ -191,13 +191,13 @@ def test_a_wrong_token_is_refused_without_retries() -> None:
 
 
 def test_a_server_without_the_token_gets_no_redeem_request() -> None:
-    asked: list[Any] = []
+    requests: list[Any] = []
 
     async def challenge(request: Any) -> Any:
         return join_pb2.ChallengeResponse(version=1, server_nonce=b"s" * 32, cluster_id=1, member_id=1, proof=b"p" * 32)
 
     async def redeem(request: Any) -> Any:
-        asked.append(request)
+        requests.append(request)
         return join_pb2.RedeemResponse()
 
     async def attempt() -> None:
@@ -206,7 +206,7 @@ def test_a_server_without_the_token_gets_no_redeem_request() -> None:
 
     with pytest.raises(StartRefused, match="token"):
         asyncio.run(attempt())
-    assert asked == []
+    assert requests == []
 
 
 def test_a_replayed_redeem_is_rejected() -> None:

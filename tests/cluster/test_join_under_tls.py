@@ -72,9 +72,9 @@ async def serve_cacerts(files: TlsFiles, authority: bytes, *, verify_clients: bo
         yield Endpoint.parse("server", f"https://127.0.0.1:{port}")
 
 
-def trusted(files: TlsFiles, told: bytes, token: ClusterToken, own: TlsFiles = NOTHING) -> ServerTrust:
+def trusted(files: TlsFiles, served_bundle: bytes, token: ClusterToken, own: TlsFiles = NOTHING) -> ServerTrust:
     async def main() -> ServerTrust:
-        async with serve_cacerts(files, told) as endpoint:
+        async with serve_cacerts(files, served_bundle) as endpoint:
             return await establish_trust(endpoint, token, own)
 
     return asyncio.run(main())

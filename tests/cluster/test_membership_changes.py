@@ -59,10 +59,10 @@ def test_a_lone_server_grows_by_member_add_and_a_dead_one_is_replaced() -> None:
         first.start()
         for added in (second, third):
             urls = f"--peer-urls={peer_url(added)}"
-            told = etcdctl_ok(first.address.client, "member", "add", added.name, urls)
-            assert f'ETCD_NAME="{added.name}"' in told
-            assert f"{added.name}={peer_url(added)}" in told
-            assert 'ETCD_INITIAL_CLUSTER_STATE="existing"' in told
+            output = etcdctl_ok(first.address.client, "member", "add", added.name, urls)
+            assert f'ETCD_NAME="{added.name}"' in output
+            assert f"{added.name}={peer_url(added)}" in output
+            assert 'ETCD_INITIAL_CLUSTER_STATE="existing"' in output
             assert_writable(first)
         assert learners(first) == {peer_url(second), peer_url(third)}
         ids = {one.ID for one in first.client.members().members}

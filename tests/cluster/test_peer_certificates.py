@@ -39,7 +39,7 @@ def other_but_trusting(ca: Authority, folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("flags", "told", "advice"),
+    ("flags", "expected_error", "advice"),
     [
         pytest.param(
             lambda ca, _: peer_flags(ca.issue("named", ["elsewhere.example"]), ca),
@@ -65,7 +65,7 @@ def test_a_joiner_explains_why_its_peer_certificate_is_unusable(
     ca: Authority,
     tmp_path: Path,
     flags: Callable[[Authority, Path], list[str]],
-    told: str,
+    expected_error: str,
     advice: str,
 ) -> None:
     joiner = cluster.members[1]
@@ -77,7 +77,7 @@ def test_a_joiner_explains_why_its_peer_certificate_is_unusable(
     assert done.returncode == 1, done.stderr
     line = done.stderr.splitlines()[-1]
     assert line.startswith("dqlite-py: ")
-    assert told in line
+    assert expected_error in line
     assert advice in line
     assert not joiner.address.data_dir.exists()
     assert len(cluster.members[0].client.members().members) == 1

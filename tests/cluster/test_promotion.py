@@ -129,8 +129,8 @@ def test_an_abandoned_join_is_removed_but_a_member_added_by_an_operator_is_not(
 
     with caplog.at_level("INFO"):
         assert run_promoter(replica, scene).removed == [2]
-    (told,) = (one for one in caplog.records if one.msg == "learner removed")
-    assert vars(told)["learner_name"] == "n2"
+    (record,) = (one for one in caplog.records if one.msg == "learner removed")
+    assert vars(record)["learner_name"] == "n2"
 
 
 def test_a_responding_witness_is_promoted_without_client_urls() -> None:

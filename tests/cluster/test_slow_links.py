@@ -51,8 +51,8 @@ def _python(machine: Machine, program: str, *words: object) -> str:
 def _hash(machine: Machine) -> tuple[str, str]:
     """Return a member's own revision, and the hash of all keys up to there."""
     url = "http://127.0.0.1:2379/v3/maintenance/hashkv"
-    told = json.loads(_python(machine, FETCH_SCRIPT, url, "{}"))
-    return told["header"]["revision"], str(told["hash"])
+    response = json.loads(_python(machine, FETCH_SCRIPT, url, "{}"))
+    return response["header"]["revision"], str(response["hash"])
 
 
 def _received_bytes(machine: Machine) -> int:

@@ -100,9 +100,9 @@ def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
     nobody = site.witness.address.client
     monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2]))
     assert main(["status", "--endpoints", nobody]) == 1
-    told = capsys.readouterr().err
-    assert "witness" in told
-    assert f"{site.witness.address.metrics_port}/health" in told
+    stderr = capsys.readouterr().err
+    assert "witness" in stderr
+    assert f"{site.witness.address.metrics_port}/health" in stderr
 
 
 def test_leadership_cannot_be_moved_to_a_witness(site: WitnessCluster, capsys: pytest.CaptureFixture[str]) -> None:

@@ -72,8 +72,8 @@ class LockTestClient:
         return found
 
     async def observe(self, name: bytes, seen: list[bytes]) -> None:
-        async def send(told: election.LeaderResponse) -> None:
-            seen.append(told.kv.value)
+        async def send(response: election.LeaderResponse) -> None:
+            seen.append(response.kv.value)
 
         handler = self.routes["/v3electionpb.Election/Observe"].handler
         await handler(election.LeaderRequest(name=name), send, CallContext())

@@ -134,8 +134,8 @@ def test_locks_and_elections_survive_a_leader_kill(cluster: Cluster) -> None:
         candidate = client.campaign_later(b"office", 0x31, b"second")
         wait_for_queue(one, b"over", 2)
         [first, _] = wait_for_queue(one, b"office", 2)
-        told = other.observe(b"office")
-        assert next(told).value == b"first"
+        leaders = other.observe(b"office")
+        assert next(leaders).value == b"first"
         leader.kill()
         cluster.wait_leader([one, two])
         # The holder keeps renewing, so the failover does not release the lock.
@@ -144,9 +144,9 @@ def test_locks_and_elections_survive_a_leader_kill(cluster: Cluster) -> None:
         assert not candidate.done()
         client.unlock(first)
         assert candidate.result(FAILOVER_S).leader.key == b"office/31"
-        assert next(told).value == b"second"
+        assert next(leaders).value == b"second"
         client.proclaim(candidate.result().leader, b"third")
-        assert next(told).value == b"third"
+        assert next(leaders).value == b"third"
         holder.__exit__()
         assert waiting.result(FAILOVER_S).key == b"over/32"
         leader.start()

@@ -144,8 +144,8 @@ def test_a_remote_joiner_advertises_its_source_address(
     assert own.advertise_client_urls == ("http://10.0.0.4:2379",)
     secure = from_flags(name="n4", server="https://10.0.0.1:2379", peer_auto_tls="true").member
     assert secure.advertise_peer_urls == ("https://10.0.0.4:2380",)
-    told = from_flags(**{**line, "listen_peer_urls": "http://10.0.0.5:2380"}).member
-    assert told.advertise_peer_urls == told.listen_peer_urls == ("http://10.0.0.5:2380",)
+    with_peer_urls = from_flags(**{**line, "listen_peer_urls": "http://10.0.0.5:2380"}).member
+    assert with_peer_urls.advertise_peer_urls == with_peer_urls.listen_peer_urls == ("http://10.0.0.5:2380",)
 
 
 def test_a_local_joiner_stays_on_loopback() -> None:
@@ -154,13 +154,13 @@ def test_a_local_joiner_stays_on_loopback() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "listened"),
+    ("advertised", "listened"),
     [("http://10.0.0.4:2390", "http://0.0.0.0:2390"), ("http://127.0.0.1:2390", "http://127.0.0.1:2390")],
 )
-def test_a_restart_may_omit_the_join_settings(told: str, listened: str, tmp_path: Path) -> None:
-    (tmp_path / "peer-urls.json").write_text(json.dumps({"format": 1, "peer_urls": [told]}))
+def test_a_restart_may_omit_the_join_settings(advertised: str, listened: str, tmp_path: Path) -> None:
+    (tmp_path / "peer-urls.json").write_text(json.dumps({"format": 1, "peer_urls": [advertised]}))
     own = from_flags(data_dir=str(tmp_path)).member
-    assert own.advertise_peer_urls == (told,)
+    assert own.advertise_peer_urls == (advertised,)
     assert own.listen_peer_urls == (listened,)
     new = "http://10.0.0.5:2380"
     moved = from_flags(data_dir=str(tmp_path), listen_peer_urls=new).member

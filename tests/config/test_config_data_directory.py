@@ -111,14 +111,14 @@ def test_only_a_new_member_needs_free_space(tmp_path: Path, monkeypatch) -> None
 
 
 def test_a_hanging_disk_is_logged(tmp_path: Path, monkeypatch) -> None:
-    told, lines, looked_up = Event(), [], os.path.realpath
+    warned, lines, looked_up = Event(), [], os.path.realpath
 
     def warning(line: str) -> None:
         lines.append(line)
-        told.set()
+        warned.set()
 
     monkeypatch.setattr(data_directory, "SLOW_DISK_WARNING_S", 0.0)
     monkeypatch.setattr(data_directory.log, "warning", warning)
-    monkeypatch.setattr(os.path, "realpath", lambda path: told.wait(20.0) and looked_up(path))
+    monkeypatch.setattr(os.path, "realpath", lambda path: warned.wait(20.0) and looked_up(path))
     assert directory(tmp_path) == str(tmp_path)
     assert [str(tmp_path) in line for line in lines] == [True]

@@ -60,14 +60,14 @@ def assert_same_store(ours: Cluster, oracle: EtcdClient, compacted: int) -> None
             assert mine.header.revision == newest
     if newest > compacted:
         # A no-op write would not move the revision; a fence key makes the end of history visible.
-        fence = ask_put(oracle)
-        assert ask_put(ours.members[0].client) == fence
+        fence = put_fence(oracle)
+        assert put_fence(ours.members[0].client) == fence
         expected_history = history(oracle, compacted + 1, fence)
         for member in ours.members:
             assert history(member.client, compacted + 1, fence) == expected_history
 
 
-def ask_put(client: EtcdClient) -> int:
+def put_fence(client: EtcdClient) -> int:
     return int(client.put(b"fence", b"").header.revision)
 
 

@@ -110,9 +110,9 @@ def test_etcdctl_check_runs_to_completion(cluster: Cluster, check: str) -> None:
     """Whether a check passes depends on the machine and its load, so that is not asserted."""
     command = [etcd_binary("etcdctl"), f"--endpoints={cluster.endpoints[0]}", "check", check]
     done = run([*command, "--load=s", "--auto-compact", "--auto-defrag"], CHECK_TIMEOUT_S)
-    told = done.stdout + done.stderr
-    print(told[told.rfind("100.00%") :])
-    assert "Compacted with revision" in told
-    assert "Defragmented" in told
-    assert "PASS: " in told
+    output = done.stdout + done.stderr
+    print(output[output.rfind("100.00%") :])
+    assert "Compacted with revision" in output
+    assert "Defragmented" in output
+    assert "PASS: " in output
     assert not cluster.members[0].client.prefix(b"/etcdctl-check-").kvs

@@ -206,13 +206,13 @@ def _commands_since_3_6(*above: str) -> set[str]:
 
 def test_no_command_and_no_option_is_left_out(version: EtcdVersion) -> None:
     lines = [line.arguments for topic in TOPICS.values() for line in topic if version in line.versions]
-    asked = set()
+    covered = set()
     for line in lines:
         words = line.split()
         options = [word.partition("=")[0] for word in words if word.startswith("--")]
         for size in (1, 2):
             name = " ".join(words[:size])
-            asked |= {name, *(f"{name} {option}" for option in options)}
+            covered |= {name, *(f"{name} {option}" for option in options)}
     commands = _commands_of_3_5() if version == OLDER_ETCD else _commands_since_3_6()
     assert len(commands) > 40
     wanted = {
@@ -220,5 +220,5 @@ def test_no_command_and_no_option_is_left_out(version: EtcdVersion) -> None:
         for one in commands
         if not one.endswith(" --help") and not any(one.startswith(left) for left in NOT_COMPARED)
     }
-    assert wanted - asked == set()
-    assert not {one for one in NOT_COMPARED if one in asked}
+    assert wanted - covered == set()
+    assert not {one for one in NOT_COMPARED if one in covered}

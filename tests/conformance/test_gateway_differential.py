@@ -281,7 +281,7 @@ def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(clients
 
 
 def test_methods_prefixes_and_timeouts_match_etcd(clients: ClientPair) -> None:
-    asked: list[tuple[str, str, str, dict[str, str]]] = [
+    requests: list[tuple[str, str, str, dict[str, str]]] = [
         ("OPTIONS", "/v3/kv/range", "", {}),
         ("POST", "/v3beta/kv/range", '{"key":"YQ=="}', {}),
         ("POST", "/v3alpha/kv/range", '{"key":"YQ=="}', {}),
@@ -306,7 +306,7 @@ def test_methods_prefixes_and_timeouts_match_etcd(clients: ClientPair) -> None:
         ("GET", "/readyz/nothing", "", {}),
         ("POST", "/readyz", "", {}),
     ]
-    for method, path, body, headers in asked + since_3_6 * (clients.version != OLDER_ETCD):
+    for method, path, body, headers in requests + since_3_6 * (clients.version != OLDER_ETCD):
         found, expected = clients.both(path, body, method, **headers)
         assert found == expected, (method, path, headers)
 

@@ -31,7 +31,7 @@ NAMES = (b"mine", b"seen", b"other")
 LONG_AGO = 1
 
 
-def ask(client: EtcdClient, method: str, request: Any) -> bytes:
+def call_auth(client: EtcdClient, method: str, request: Any) -> bytes:
     return client.raw(AUTH + method, request.SerializeToString())
 
 
@@ -40,18 +40,18 @@ def set_up(client: EtcdClient) -> dict[str, str]:
     for lease in (*LEASES.values(), WAITER):
         client.grant(600, lease)
     for name, password in USERS.items():
-        ask(client, "UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
-        ask(client, "RoleAdd", rpc.AuthRoleAddRequest(name=name))
-        ask(client, "UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
+        call_auth(client, "UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
+        call_auth(client, "RoleAdd", rpc.AuthRoleAddRequest(name=name))
+        call_auth(client, "UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
     for kind, key in ((auth_pb2.Permission.READWRITE, b"mine/"), (auth_pb2.Permission.READ, b"seen/")):
         perm = auth_pb2.Permission(permType=kind, key=key, range_end=key[:-1] + b"0")
         request = rpc.AuthRoleGrantPermissionRequest(name="worker", perm=perm)
-        ask(client, "RoleGrantPermission", request)
-    ask(client, "AuthEnable", rpc.AuthEnableRequest())
+        call_auth(client, "RoleGrantPermission", request)
+    call_auth(client, "AuthEnable", rpc.AuthEnableRequest())
     tokens = {"": "", "nonsense": "abcdefghijklmnop.1"}
     for name, password in USERS.items():
         request = rpc.AuthenticateRequest(name=name, password=password)
-        answered = rpc.AuthenticateResponse.FromString(ask(client, "Authenticate", request))
+        answered = rpc.AuthenticateResponse.FromString(call_auth(client, "Authenticate", request))
         tokens[name] = answered.token
     return tokens
 

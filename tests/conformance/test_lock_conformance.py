@@ -192,7 +192,7 @@ def test_every_json_response_matches_etcd(clusters: tuple[Cluster, Cluster]) -> 
 
 
 def test_json_observe_responses_match_etcd(clusters: tuple[Cluster, Cluster]) -> None:
-    told = []
+    streams = []
     for cluster in clusters:
         member = cluster.members[-1]
 
@@ -203,15 +203,15 @@ def test_json_observe_responses_match_etcd(clusters: tuple[Cluster, Cluster]) ->
         own = lead(b"one")
         http = HttpClient(member.address.client)
         response = http.send("/v3/election/observe", encoded(name=b"observed"))
-        told.append(lines_of(response, 1))
+        streams.append(lines_of(response, 1))
         lead(b"two")
-        told[-1] += lines_of(response, 1)
+        streams[-1] += lines_of(response, 1)
         resign = election.ResignRequest(leader=own)
         member.client.raw(ELECTION + "Resign", resign.SerializeToString())
         response.close()
         http.close()
-    assert told[0] == told[1]
-    values = [line["result"]["kv"]["value"] for line in told[0]]
+    assert streams[0] == streams[1]
+    values = [line["result"]["kv"]["value"] for line in streams[0]]
     assert values == ["b25l", "dHdv"]
 
 

@@ -90,7 +90,7 @@ def _progress_beside_a_compacted_watcher(mismatch: Mismatch) -> bool:
 
 def _without(watch_id: int, views: dict[int, dict[str, Any]]) -> Any:
     return {
-        number: {name: told for name, told in view.items() if name != f"watch {watch_id}"}
+        number: {name: responses for name, responses in view.items() if name != f"watch {watch_id}"}
         for number, view in views.items()
     }
 
@@ -104,8 +104,8 @@ def _streamed_by_another_target(mismatch: Mismatch) -> bool:
 
 
 def _keys_without_leases(mismatch: Mismatch) -> bool:
-    asked_for_keys = "'keys_only': True" in str(mismatch.step.message)
-    return asked_for_keys and _without_leases(mismatch.ours) == _without_leases(mismatch.theirs)
+    is_keys_only = "'keys_only': True" in str(mismatch.step.message)
+    return is_keys_only and _without_leases(mismatch.ours) == _without_leases(mismatch.theirs)
 
 
 def _without_leases(value: Any) -> Any:
@@ -122,9 +122,9 @@ def _downgrade_not_there(mismatch: Mismatch) -> bool:
 
 def _downgrade_of_one_version(mismatch: Mismatch) -> bool:
     reason = "etcdserver: invalid downgrade target version"
-    asked = mismatch.step.message.get("version")
-    return (asked == "3.4.0" and mismatch.is_error(mismatch.ours, "INVALID_ARGUMENT", reason)) or (
-        asked == "3.5.0" and mismatch.is_error(mismatch.theirs, "INVALID_ARGUMENT", reason)
+    requested_version = mismatch.step.message.get("version")
+    return (requested_version == "3.4.0" and mismatch.is_error(mismatch.ours, "INVALID_ARGUMENT", reason)) or (
+        requested_version == "3.5.0" and mismatch.is_error(mismatch.theirs, "INVALID_ARGUMENT", reason)
     )
 
 

@@ -202,9 +202,9 @@ class _Run:
         for side, answer in zip(sides, answers, strict=True):
             request = build_message(step.method.request, step.message, side.observed.resolve)
             shown.append(normalize_response(step, request, answer, side.observed, self._pair.version))
-        for side, revision, answer, told in zip(sides, before, answers, shown, strict=False):
+        for side, revision, answer, normalized in zip(sides, before, answers, shown, strict=False):
             if isinstance(answer, RpcFailed) and answer.code == "DEADLINE_EXCEEDED":
-                told[TIMED_OUT_REVISIONS] = self._withdrawn(side, revision)
+                normalized[TIMED_OUT_REVISIONS] = self._withdrawn(side, revision)
         return shown[0], shown[1]
 
     def _revision(self, side: Side) -> int:

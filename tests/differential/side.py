@@ -170,11 +170,11 @@ class Side:
 
     def refresh_leader(self, token: str = "") -> None:
         """Update the member ID and the index of the leader from Status calls."""
-        told = [self.call("Status", rpc.StatusRequest(), at, token) for at in range(len(self))]
-        ids = [status.header.member_id for status in told]
+        statuses = [self.call("Status", rpc.StatusRequest(), at, token) for at in range(len(self))]
+        ids = [status.header.member_id for status in statuses]
         self.observed.member_id = ids[0]
-        if told[0].leader in ids:
-            self.leader = ids.index(told[0].leader)
+        if statuses[0].leader in ids:
+            self.leader = ids.index(statuses[0].leader)
 
     def revision(self, at: int = 0, token: str = "") -> int:
         """Return the revision as a linearizable read through one member sees it."""

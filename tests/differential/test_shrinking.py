@@ -24,8 +24,8 @@ def test_only_the_steps_that_matter_are_left(seed: int) -> None:
         nonlocal runs
         runs += 1
         raised = [number for number, step in enumerate(tried) if step.message.get("alarm")]
-        asked = [number for number, step in enumerate(tried) if step.do == "Status"]
-        return bool(raised and asked) and raised[0] < asked[-1]
+        status_steps = [number for number, step in enumerate(tried) if step.do == "Status"]
+        return bool(raised and status_steps) and raised[0] < status_steps[-1]
 
     assert shrink_steps(steps, shows) == [Step("Alarm", {"alarm": 1}), Step("Status")]
     assert runs <= MAX_RUNS

@@ -143,9 +143,9 @@ class RecordedWatchStream:
     def view(self) -> dict[str, Any]:
         """Return the responses and events by watch ID, and any protocol violations."""
         with self._lock:
-            told = {f"watch {number}": list(found) for number, found in self._responses.items()}
+            responses = {f"watch {number}": list(found) for number, found in self._responses.items()}
             events = {f"events {number}": list(found) for number, found in self._events.items()}
-            return {**told, **events, "faults": list(self._faults)}
+            return {**responses, **events, "faults": list(self._faults)}
 
     def _read(self) -> None:
         try:

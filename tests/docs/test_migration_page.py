@@ -32,8 +32,8 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
         last.wait_for()
         typist = PageRunner(machines)
         typist.run_page(DOCS / "migration.md")
-        asked = "etcdctl --endpoints 10.0.0.2:2379 get /registry/ --prefix --count-only -w fields"
-        done = machines.all[1].run(asked)
+        count_command = "etcdctl --endpoints 10.0.0.2:2379 get /registry/ --prefix --count-only -w fields"
+        done = machines.all[1].run(count_command)
         assert f'"Count" : {live}' in done.stdout, done
         # The package's etcdutl wrapper on the path does not start, but its binary does.
         (restore,) = (one for one in code_blocks(DOCS / "migration.md") if one.text.startswith("etcdutl"))

@@ -60,8 +60,8 @@ def test_the_documented_certificates_create_a_cluster(tmp_path: Path) -> None:
         joiner = server(second.replace("TOKEN", printed.stdout.strip()), tmp_path, "n2")
         try:
             joiner.start()
-            asked = run([*command(status, tmp_path), "-o", "json"])
-            assert (asked.returncode, asked.stderr) == (0, "")
+            result = run([*command(status, tmp_path), "-o", "json"])
+            assert (result.returncode, result.stderr) == (0, "")
         finally:
             joiner.close()
     finally:

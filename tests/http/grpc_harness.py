@@ -140,9 +140,9 @@ class H2Peer:
     async def ponged(self) -> None:
         """Acknowledge the pings that have arrived."""
         self.hear()
-        asked = [one.payload for one in self.frames if (one.kind, one.flags) == (h2.PING, 0)]
-        await self.send(*(h2.ping(payload, ack=True) for payload in asked[self._ponged :]))
-        self._ponged = len(asked)
+        pings = [one.payload for one in self.frames if (one.kind, one.flags) == (h2.PING, 0)]
+        await self.send(*(h2.ping(payload, ack=True) for payload in pings[self._ponged :]))
+        self._ponged = len(pings)
 
     @property
     def goaways(self) -> list[tuple[int, int, bytes]]:

@@ -294,8 +294,8 @@ def test_handlers_get_the_client_address_with_every_protocol(address: str, known
     async def scene(site: PortHarness) -> None:
         site.arrive(address).receive(REQUEST)
         peer = await site.connect(address=address)
-        asks = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"x")]
-        await peer.send(h2.headers(peer.begin(), asks, end_stream=True))
+        request_headers = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"x")]
+        await peer.send(h2.headers(peer.begin(), request_headers, end_stream=True))
         await peer.call("/t.T/Unary", QUESTION)
 
     site = serving(scene, *Echo().methods, web=page)

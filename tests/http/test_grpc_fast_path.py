@@ -38,7 +38,7 @@ class Echo:
         return None if request == b"busy" else request
 
 
-async def ask(peer: H2Peer, request: bytes, *more: tuple[bytes, bytes]) -> tuple[int, list[bytes]]:
+async def call_unary(peer: H2Peer, request: bytes, *more: tuple[bytes, bytes]) -> tuple[int, list[bytes]]:
     answer = await peer.call(PATH, h2.message(request), *more)
     return answer.status[0], [message for _, message in answer.messages]
 
@@ -47,16 +47,16 @@ def test_a_repeated_call_takes_the_fast_path() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for request in (b"first", b"second", b"busy", b"third"):
-            assert await ask(peer, request) == (Code.OK, [request])
+            assert await call_unary(peer, request) == (Code.OK, [request])
         assert (echo.at_once, echo.handled) == ([b"second", b"busy", b"third"], [b"first", b"busy"])
-        assert await ask(peer, b"bad") == (Code.INVALID_ARGUMENT, [])
-        assert await ask(peer, b"fourth", (b"x-other", b"1")) == (Code.OK, [b"fourth"])
+        assert await call_unary(peer, b"bad") == (Code.INVALID_ARGUMENT, [])
+        assert await call_unary(peer, b"fourth", (b"x-other", b"1")) == (Code.OK, [b"fourth"])
         assert echo.handled[2:] == [b"bad", b"fourth"]
         for broken in (b"", b"\0\0", h2.message(b"more", declared=9), h2.message(b"1") * 2):
             answer = await peer.call(PATH, broken)
             assert answer.status[0] == Code.INTERNAL, broken
         await peer.send(h2.ping(b"12345678"))
-        assert await ask(peer, b"fifth") == (Code.OK, [b"fifth"])
+        assert await call_unary(peer, b"fifth") == (Code.OK, [b"fifth"])
 
     echo = Echo()
     site = serving(scene, echo.method)
@@ -68,12 +68,12 @@ def test_a_repeated_call_takes_the_fast_path() -> None:
 def test_an_awaitable_result_gets_a_stream_that_the_client_may_reset() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        assert await ask(peer, b"first") == (Code.OK, [b"first"])
+        assert await call_unary(peer, b"first") == (Code.OK, [b"first"])
         waits = await peer.call(PATH, h2.message(b"later"))
         given_up = await peer.call(PATH, h2.message(b"later"))
         await peer.send(h2.rst_stream(peer.number(given_up), 8))
         assert echo.answers[1].cancelled()
-        assert await ask(peer, b"between") == (Code.OK, [b"between"])
+        assert await call_unary(peer, b"between") == (Code.OK, [b"between"])
         echo.answers[0].set_result(b"!")
         await settle()
         peer.hear()
@@ -89,13 +89,13 @@ def test_the_fast_path_obeys_and_replenishes_flow_control_windows() -> None:
         peer = await site.connect(h2.settings())
         request = b"x" * 900
         for _ in range(h2.DEFAULT_WINDOW // 1_000):
-            assert await ask(peer, request) == (Code.OK, [request])
+            assert await call_unary(peer, request) == (Code.OK, [request])
         waits = [await peer.call(PATH, h2.message(request)) for _ in range(20)]
         assert not waits[-1].ended, "the client has no room for it"
         await peer.send(WIDE_WINDOWS)
         assert waits[-1].status == (Code.OK, "")
         for _ in range(2 * h2.DEFAULT_WINDOW // 1_000):
-            assert await ask(peer, request) == (Code.OK, [request])
+            assert await call_unary(peer, request) == (Code.OK, [request])
         assert not peer.of_kind(h2.GOAWAY)
 
     echo = Echo()
@@ -107,10 +107,10 @@ def test_falling_back_for_a_header_table_update_uses_the_send_window_only_once()
     async def scene(site: PortHarness) -> None:
         peer = await site.connect(h2.settings())
         request = b"x" * 895  # 900 bytes with the gRPC prefix
-        assert await ask(peer, request) == (Code.OK, [request])
+        assert await call_unary(peer, request) == (Code.OK, [request])
         await peer.send(h2.settings((h2.HEADER_TABLE_SIZE, 0)))
         for _ in range(h2.DEFAULT_WINDOW // 900 - 1):
-            assert await ask(peer, request) == (Code.OK, [request])
+            assert await call_unary(peer, request) == (Code.OK, [request])
 
     serving(scene, Echo().method)
 
@@ -118,7 +118,7 @@ def test_falling_back_for_a_header_table_update_uses_the_send_window_only_once()
 def test_pending_fast_path_calls_count_against_the_stream_limit() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        assert await ask(peer, b"first") == (Code.OK, [b"first"])
+        assert await call_unary(peer, b"first") == (Code.OK, [b"first"])
         waits = [await peer.call(PATH, h2.message(b"later")) for _ in range(4)]
         assert [one.reset for one in waits] == [None, None, None, ErrorCode.REFUSED_STREAM]
         for answer in echo.answers:

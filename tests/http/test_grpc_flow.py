@@ -375,8 +375,8 @@ def test_messages_sent_at_once_arrive_one_by_one(fields: tuple[tuple[bytes, byte
     async def scene(site: PortHarness) -> None:
         peer = await site.connect(WIDE_WINDOWS)
         answer = await peer.call("/t.T/Several", QUESTION, *fields)
-        told = [gzip.decompress(data) if packed else data for packed, data in answer.messages]
-        assert told == [b"one", b"", b"three" * 100]
+        payloads = [gzip.decompress(data) if packed else data for packed, data in answer.messages]
+        assert payloads == [b"one", b"", b"three" * 100]
         assert {packed for packed, _ in answer.messages} == {len(fields)}
         assert len(peer.of_kind(h2.DATA)) == 1
 

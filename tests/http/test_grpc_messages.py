@@ -28,7 +28,7 @@ def packed(payload: bytes) -> bytes:
     return b"\x01" + h2.u32(len(squeezed)) + squeezed
 
 
-def asked(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True) -> CallResponse:
+def call_echo(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True) -> CallResponse:
     """Make one call to an echo method, and return its response."""
     answers: list[CallResponse] = []
 
@@ -43,7 +43,7 @@ def asked(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
 @pytest.mark.parametrize("payload", [b"", b"x", b"\x00" * 999])
 def test_a_message_comes_back(kind: str, payload: bytes) -> None:
-    answer = asked(kind, h2.message(payload))
+    answer = call_echo(kind, h2.message(payload))
     assert answer.head == {":status": "200", "content-type": "application/grpc"}
     assert answer.messages == [(0, payload)] * (3 if kind == STREAM else 1)
     assert answer.status == (Code.OK, "")
@@ -67,7 +67,7 @@ def test_a_message_may_be_split_anywhere(size: int) -> None:
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
 def test_a_compressed_request_gets_a_compressed_response(kind: str) -> None:
-    answer = asked(kind, packed(b"q" * 500), GZIP)
+    answer = call_echo(kind, packed(b"q" * 500), GZIP)
     assert answer.head["grpc-encoding"] == "gzip"
     for flag, message in answer.messages:
         assert flag == 1
@@ -77,14 +77,14 @@ def test_a_compressed_request_gets_a_compressed_response(kind: str) -> None:
 
 
 def test_an_uncompressed_message_is_accepted_in_a_compressed_call() -> None:
-    answer = asked(UNARY, h2.message(b"plain"), GZIP)
+    answer = call_echo(UNARY, h2.message(b"plain"), GZIP)
     assert gzip.decompress(answer.messages[0][1]) == b"plain"
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
 @pytest.mark.parametrize("encoding", ["snappy", "deflate", "GZIP"])
 def test_an_unknown_encoding_gets_the_list_of_supported_ones(kind: str, encoding: str) -> None:
-    answer = asked(kind, h2.message(b"x"), (b"grpc-encoding", encoding.encode()))
+    answer = call_echo(kind, h2.message(b"x"), (b"grpc-encoding", encoding.encode()))
     code, text = answer.status
     assert code == Code.UNIMPLEMENTED
     assert text == f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"'
@@ -94,14 +94,14 @@ def test_an_unknown_encoding_gets_the_list_of_supported_ones(kind: str, encoding
 
 @pytest.mark.parametrize("fields", [(), ((b"grpc-encoding", b"identity"),)])
 def test_a_compressed_message_needs_an_encoding(fields: Any) -> None:
-    answer = asked(UNARY, packed(b"x"), *fields)
+    answer = call_echo(UNARY, packed(b"x"), *fields)
     text = "grpc: compressed flag set with identity or empty encoding"
     assert answer.status == (Code.INTERNAL, text)
 
 
 @pytest.mark.parametrize("flag", [2, 0x80, 0xFF])
 def test_other_flags_are_refused(flag: int) -> None:
-    answer = asked(UNARY, bytes([flag]) + h2.u32(1) + b"x", GZIP)
+    answer = call_echo(UNARY, bytes([flag]) + h2.u32(1) + b"x", GZIP)
     text = f"grpc: received unexpected payload format {flag}"
     assert answer.status == (Code.INTERNAL, text)
 
@@ -110,27 +110,27 @@ def test_other_flags_are_refused(flag: int) -> None:
 def test_invalid_compressed_data_is_rejected(damage: str) -> None:
     squeezed = gzip.compress(b"question" * 10)
     broken = {"cut": squeezed[:-1], "garbage": b"\xff" * 30, "empty": b""}[damage]
-    answer = asked(UNARY, b"\x01" + h2.u32(len(broken)) + broken, GZIP)
+    answer = call_echo(UNARY, b"\x01" + h2.u32(len(broken)) + broken, GZIP)
     assert answer.status[0] == Code.INTERNAL
     assert answer.status[1].startswith("grpc: failed to decompress the received message: ")
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
 def test_the_largest_message_is_accepted_and_one_byte_more_is_not(kind: str) -> None:
-    assert asked(kind, h2.message(bytes(MOST))).status == (Code.OK, "")
+    assert call_echo(kind, h2.message(bytes(MOST))).status == (Code.OK, "")
     text = f"grpc: received message larger than max ({MOST + 1} vs. {MOST})"
-    assert asked(kind, h2.message(bytes(MOST + 1))).status == (Code.RESOURCE_EXHAUSTED, text)
+    assert call_echo(kind, h2.message(bytes(MOST + 1))).status == (Code.RESOURCE_EXHAUSTED, text)
 
 
 def test_a_message_too_large_is_refused_by_its_prefix_alone() -> None:
-    answer = asked(UNARY, h2.message(b"", declared=2**32 - 1), end=False)
+    answer = call_echo(UNARY, h2.message(b"", declared=2**32 - 1), end=False)
     assert answer.status[0] == Code.RESOURCE_EXHAUSTED
     assert answer.reset == h2.NO_ERROR, "the client would send all of it"
 
 
 def test_the_limit_holds_after_decompression() -> None:
-    assert asked(UNARY, packed(bytes(MOST)), GZIP).status == (Code.OK, "")
-    answer = asked(UNARY, packed(bytes(MOST + 1)), GZIP)
+    assert call_echo(UNARY, packed(bytes(MOST)), GZIP).status == (Code.OK, "")
+    answer = call_echo(UNARY, packed(bytes(MOST + 1)), GZIP)
     text = f"grpc: message after decompression larger than max ({MOST + 1} vs. {MOST})"
     assert answer.status == (Code.RESOURCE_EXHAUSTED, text)
 
@@ -185,19 +185,19 @@ def test_a_second_message_in_a_single_request_call_is_rejected(kind: str, at_onc
 @pytest.mark.parametrize("kind", [UNARY, STREAM])
 @pytest.mark.parametrize("body", [b"", b"\0", h2.message(b"whole")[:-1]])
 def test_a_request_without_a_complete_message_is_rejected(kind: str, body: bytes) -> None:
-    answer = asked(kind, body)
+    answer = call_echo(kind, body)
     assert answer.status == (Code.INTERNAL, "grpc: the request ended without a message")
 
 
 @pytest.mark.parametrize("rest", [b"\0", h2.message(b"cut")[:-1]])
 def test_a_request_with_trailing_bytes_is_rejected(rest: bytes) -> None:
-    answer = asked(UNARY, h2.message(b"whole") + rest)
+    answer = call_echo(UNARY, h2.message(b"whole") + rest)
     assert answer.status[0] == Code.INTERNAL
 
 
 def test_a_request_stream_may_be_empty_but_not_truncated() -> None:
-    assert asked(BIDI, b"").status == (Code.OK, "")
-    answer = asked(BIDI, h2.message(b"whole") + h2.message(b"cut")[:-1])
+    assert call_echo(BIDI, b"").status == (Code.OK, "")
+    answer = call_echo(BIDI, h2.message(b"whole") + h2.message(b"cut")[:-1])
     assert answer.messages == [(0, b"whole")]
     assert answer.status == (Code.INTERNAL, "unexpected EOF")
 

@@ -69,7 +69,7 @@ def test_both_paths_respond_alike_on_one_connection() -> None:
         await response.start(200, [("x-path", request.path)], body_bytes=body_bytes)
         await response.write(body)
 
-    asked = [
+    requests = [
         POST.replace(b"/a", b"/a?exact"),
         POST,
         GET,
@@ -78,7 +78,7 @@ def test_both_paths_respond_alike_on_one_connection() -> None:
     ]
 
     async def scenario(site: Http1Harness) -> None:
-        await site.send(b"".join(asked), *asked, *asked[::-1])
+        await site.send(b"".join(requests), *requests, *requests[::-1])
         for cut in (len(POST) - 3, len(POST) - 1):  # the body arrives after its header
             await site.send(POST[:cut], POST[cut:])
             await asyncio.sleep(1)  # by then h11 has it

@@ -349,13 +349,13 @@ class Heard:
 @pytest.mark.parametrize("suspect", [False, True])
 def test_an_exception_in_one_connection_does_not_stall_the_others(suspect: bool) -> None:
     async def main() -> None:
-        told: list[Any] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+        error_contexts: list[Any] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: error_contexts.append(context))
         turns, other = FairScheduler(), Heard(suspect=suspect, fails=False)
         turns.enqueue(Heard(suspect=suspect, fails=True))
         turns.enqueue(other)
         async with asyncio.timeout(60):
             await other.heard.wait()
-        assert [str(context["exception"]) for context in told] == ["a defect"]
+        assert [str(context["exception"]) for context in error_contexts] == ["a defect"]
 
     asyncio.run(main())

@@ -79,7 +79,7 @@ class Site:
         raise AssertionError(error)
 
 
-def ask(stream_id: int, size_bytes: int) -> bytes:
+def request_frame(stream_id: int, size_bytes: int) -> bytes:
     path = f"/{size_bytes}".encode()
     fields = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", path), (b":authority", b"a")]
     return h2.headers(stream_id, fields, end_stream=True)
@@ -104,7 +104,7 @@ def test_reading_resumes_with_tls_after_a_peer_reads_late(size_bytes: int) -> No
         site.transport.set_write_buffer_limits(high=TLS_HIGH_BYTES)
         transport = site.connect()
         transport.stalled = True
-        transport.receive(ask(1, size_bytes))
+        transport.receive(request_frame(1, size_bytes))
         await settle()
         transport.stalled = False
         transport.take(len(transport.unsent))
@@ -121,7 +121,7 @@ def test_a_peer_that_reads_slowly_is_kept_and_one_that_stops_is_not() -> None:
         site = Site()
         transport = site.connect()
         transport.stalled = True
-        transport.receive(ask(1, 300_000))
+        transport.receive(request_frame(1, 300_000))
         await settle()
         for _ in range(5):
             site.later(TIMES.write_stall_timeout_s - 1)

@@ -29,7 +29,7 @@ def fields(method: str = "GET", path: str = "/page", *more: tuple[bytes, bytes])
     ]
 
 
-async def ask(peer: H2Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True) -> CallResponse:
+async def send_request(peer: H2Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True) -> CallResponse:
     """Make a request; return its response, which fills as frames arrive."""
     number = peer.begin()
     frames = [h2.headers(number, head or fields(), end_stream=end and not pieces)]
@@ -45,12 +45,12 @@ async def echo(request: Any, response: Any) -> None:
     await response.write(body)
 
 
-def asked(handler: Any, head: h2.Fields | None = None, *pieces: bytes) -> tuple[PortHarness, CallResponse]:
+def serve_one_request(handler: Any, head: h2.Fields | None = None, *pieces: bytes) -> tuple[PortHarness, CallResponse]:
     answers = []
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answers.append(await ask(peer, head, *pieces))
+        answers.append(await send_request(peer, head, *pieces))
         assert peer.goaways == []
 
     return serving(scene, web=handler), answers[0]
@@ -58,7 +58,7 @@ def asked(handler: Any, head: h2.Fields | None = None, *pieces: bytes) -> tuple[
 
 @pytest.mark.parametrize("pieces", [(), (b"",), (b"one",), (b"one", b"", b"two")])
 def test_a_body_comes_back(pieces: tuple[bytes, ...]) -> None:
-    _, answer = asked(echo, fields("POST"), *pieces)
+    _, answer = serve_one_request(echo, fields("POST"), *pieces)
     body = b"".join(pieces)
     assert bytes(answer.body) == body
     assert answer.head == {":status": "200", "content-type": "text/plain", "content-length": str(len(body))}
@@ -70,7 +70,7 @@ def test_a_handler_gets_the_method_path_and_headers() -> None:
     head = fields(
         *("PUT", "/a%20b?c=d?e"), *((b"x-two", b"1"), (b"cookie", b"a=b"), (b"x-two", b"2"), (b"cookie", b"c=d"))
     )
-    site, _ = asked(echo, head)
+    site, _ = serve_one_request(echo, head)
     [request] = site.web_requests
     assert (request.method, request.path, request.query) == ("PUT", "/a%20b", "c=d?e")
     assert request.headers == {"x-two": "1, 2", "cookie": "a=b; c=d", "host": "example.com"}
@@ -82,7 +82,7 @@ def test_a_handler_gets_the_client_identity_with_tls() -> None:
         certificate = {"subject": ((("commonName", "root"),),)}
         peer = H2Peer(site.arrive(sslcontext=object(), peercert=certificate))
         await peer.send(h2.PREFACE, h2.settings())
-        await ask(peer)
+        await send_request(peer)
 
     [request] = serving(scene, web=echo).web_requests
     assert (request.secure, request.certificate_name) == (True, "root")
@@ -93,14 +93,14 @@ def test_a_response_to_head_has_no_body() -> None:
         await response.start(200, [], body_bytes=4)
         await response.write(b"page")
 
-    _, answer = asked(page, fields("HEAD"))
+    _, answer = serve_one_request(page, fields("HEAD"))
     assert answer.head["content-length"] == "4"
     assert (bytes(answer.body), answer.ended) == (b"", True)
 
 
 @pytest.mark.parametrize("more", [0, 1])
 def test_a_body_above_the_handlers_limit_is_413(more: int) -> None:
-    site, answer = asked(echo, fields("POST"), bytes(600), bytes(400 + more))
+    site, answer = serve_one_request(echo, fields("POST"), bytes(600), bytes(400 + more))
     assert answer.head[":status"] == ("413" if more else "200")
     assert site.failures == []
 
@@ -108,12 +108,12 @@ def test_a_body_above_the_handlers_limit_is_413(more: int) -> None:
 def test_a_body_too_large_is_refused_before_it_ends() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), bytes(1_001), end=False)
+        answer = await send_request(peer, fields("POST"), bytes(1_001), end=False)
         assert answer.head[":status"] == "413"
         assert answer.ended
         assert answer.reset == h2.NO_ERROR
         await peer.send(h2.data(1, b"more", end_stream=True))
-        assert (await ask(peer)).head[":status"] == "200"
+        assert (await send_request(peer)).head[":status"] == "200"
 
     serving(scene, web=echo)
 
@@ -122,7 +122,7 @@ def test_an_error_before_the_response_is_500() -> None:
     async def fails(_request: Any, _response: Any) -> None:
         raise ValueError("oh")
 
-    site, answer = asked(fails)
+    site, answer = serve_one_request(fails)
     assert answer.head[":status"] == "500"
     assert b"oh" not in answer.body
     assert site.failures == [("/page", "ValueError('oh')")]
@@ -134,7 +134,7 @@ def test_an_error_during_the_response_resets_the_stream() -> None:
         await response.write(b"half")
         raise ValueError("oh")
 
-    site, answer = asked(fails)
+    site, answer = serve_one_request(fails)
     assert (bytes(answer.body), answer.ended) == (b"half", False)
     assert answer.reset == h2.INTERNAL_ERROR
     assert len(site.failures) == 1
@@ -144,7 +144,7 @@ def test_a_handler_without_a_response_is_an_error() -> None:
     async def silent(_request: Any, _response: Any) -> None:
         return
 
-    site, answer = asked(silent)
+    site, answer = serve_one_request(silent)
     assert answer.head[":status"] == "500"
     assert len(site.failures) == 1
 
@@ -161,11 +161,11 @@ def test_a_client_that_resets_cancels_the_handler() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer)
+        answer = await send_request(peer)
         await peer.send(h2.rst_stream(1))
         assert ended == ["cancelled"]
         assert answer.reset is None
-        await ask(peer)
+        await send_request(peer)
         peer.transport.reset()
         await settle()
         assert ended == ["cancelled"] * 2
@@ -180,7 +180,7 @@ def test_shutdown_resets_running_requests() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer)
+        answer = await send_request(peer)
         await site.port.stop(1.0)
         peer.hear()
         assert answer.reset == h2.CANCEL
@@ -200,7 +200,7 @@ def test_a_client_that_opens_no_window_makes_the_handler_wait() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
-        answer = await ask(peer)
+        answer = await send_request(peer)
         await asyncio.sleep(10)
         assert sum(wrote) <= 70_000
         wide = (h2.window_update(1, 1 << 30), h2.window_update(0, 1 << 30))
@@ -221,7 +221,7 @@ def test_a_handler_ends_once_a_long_response_of_known_length_is_sent() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
-        answer = await ask(peer)
+        answer = await send_request(peer)
         assert not ended
         await peer.send(h2.window_update(1, 1 << 30), h2.window_update(0, 1 << 30))
         await peer.send()
@@ -242,7 +242,7 @@ def test_a_handler_that_reads_nothing_closes_the_window() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
+        answer = await send_request(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
         stream = peer.transport.protocol.connection.streams[1]
         assert stream.receive_window == 0
         assert not [one for one in peer.of_kind(h2.WINDOW_UPDATE) if one.stream_id == 1]
@@ -264,7 +264,7 @@ def test_bodies_that_no_handler_reads_count_against_the_budget() -> None:
         oldest, newest = site.arrive(), site.arrive()
         oldest.receive(head + bytes(130_000))
         peer = await site.connect()
-        second = await ask(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
+        second = await send_request(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
         assert (oldest.lost, second.reset) == (False, None)
         newest.receive(head + bytes(200_000))
         await peer.send()
@@ -283,10 +283,10 @@ async def greedy(request: Any, response: Any) -> None:
 def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> None:
     async def scene(site: PortHarness) -> None:
         hog = await site.connect()
-        await ask(hog, fields("POST"), bytes(9_000), end=False)
+        await send_request(hog, fields("POST"), bytes(9_000), end=False)
         if speaks_h2:
             peer = await site.connect()
-            assert (await ask(peer, fields("POST"), bytes(2_000))).head[":status"] == "204"
+            assert (await send_request(peer, fields("POST"), bytes(2_000))).head[":status"] == "204"
         else:
             transport = site.arrive()
             chunked = b"POST / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -297,7 +297,7 @@ def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> 
         hog.hear()
         assert hog.answers[1].head[":status"] == "503"
         assert hog.answers[1].body == BUDGET_EXHAUSTED_MESSAGE.encode() + b"\n"
-        assert (await ask(hog, fields("POST"), bytes(10_001))).head[":status"] == "503"
+        assert (await send_request(hog, fields("POST"), bytes(10_001))).head[":status"] == "503"
 
     assert serving(scene, web=greedy).failures == []
 
@@ -305,7 +305,7 @@ def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> 
 def test_calls_and_pages_share_a_connection() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        page, call = await ask(peer), await peer.call("/no.Such/Method")
+        page, call = await send_request(peer), await peer.call("/no.Such/Method")
         assert page.head[":status"] == "200"
         assert call.status[0] == 12
 
@@ -316,7 +316,7 @@ def test_calls_and_pages_share_a_connection() -> None:
 def test_a_body_that_never_ends_times_out(said: bytes) -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), said, end=False)
+        answer = await send_request(peer, fields("POST"), said, end=False)
         await asyncio.sleep(H2Timeouts().body_timeout_s - 1)
         peer.hear()
         assert not answer.fields
@@ -324,7 +324,7 @@ def test_a_body_that_never_ends_times_out(said: bytes) -> None:
         peer.hear()
         assert (answer.head[":status"], answer.ended) == ("408", True)
         assert answer.reset == h2.NO_ERROR, "the client is told to stop sending"
-        assert (await ask(peer, fields("POST"), b"whole")).body == b"whole"
+        assert (await send_request(peer, fields("POST"), b"whole")).body == b"whole"
 
     site = serving(scene, web=echo)
     assert site.counted == ["slow_body"]
@@ -334,7 +334,7 @@ def test_a_body_that_comes_steadily_may_take_longer() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         times = H2Timeouts()
-        answer = await ask(peer, fields("POST"), b"x", end=False)
+        answer = await send_request(peer, fields("POST"), b"x", end=False)
         for _ in range(10):
             await asyncio.sleep(times.body_timeout_s / 2)
             piece = bytes(int(times.body_timeout_s / 2 * times.min_body_bytes_per_s))
@@ -358,7 +358,7 @@ def test_the_body_timeout_ends_when_the_response_starts() -> None:
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), b"a", end=False)
+        answer = await send_request(peer, fields("POST"), b"a", end=False)
         await asyncio.sleep(1_000)
         await peer.send(h2.data(peer.number(answer), b"b", end_stream=True))
         assert (bytes(answer.body), answer.ended) == (b"ab", True)
@@ -375,7 +375,7 @@ def test_a_client_may_finish_a_short_body_that_the_handler_ignores() -> None:
     # curl fails if its upload is reset, even when it has the complete response.
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), end=False)
+        answer = await send_request(peer, fields("POST"), end=False)
         assert (answer.head[":status"], bytes(answer.body)) == ("404", b"none")
         assert (answer.ended, answer.reset) == (False, None)
         await peer.send(h2.data(peer.number(answer), b"{}", end_stream=True))
@@ -387,7 +387,7 @@ def test_a_client_may_finish_a_short_body_that_the_handler_ignores() -> None:
 def test_a_client_that_does_not_finish_its_body_is_reset_soon() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        answer = await ask(peer, fields("POST"), end=False)
+        answer = await send_request(peer, fields("POST"), end=False)
         await asyncio.sleep(DISCARD_BODY_TIMEOUT_S * 1.1)
         peer.hear()
         assert (answer.ended, answer.reset) == (True, h2.NO_ERROR)

@@ -31,7 +31,7 @@ class Site:
         self._calls = CallRecorder()
         self.read: list[int] = []
         self.budget = RequestMemoryBudget(SIZE_BYTES)
-        method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._ask)
+        method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._unary)
         service = GrpcService({PATH.encode(): method}, self._calls, GrpcLimits(), self.budget)
         self._setting = H2Config(service, self._page, self._failed)
         self._connections = ConnectionRegistry(ConnectionLimits(), lambda why: None)
@@ -51,7 +51,7 @@ class Site:
         return [code for _, code in self._calls.finished]
 
     @staticmethod
-    async def _ask(_request: bytes, _call: CallContext) -> bytes:
+    async def _unary(_request: bytes, _call: CallContext) -> bytes:
         return b""
 
     async def _page(self, request: WebRequest, response: WebResponse) -> None:

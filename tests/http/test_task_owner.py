@@ -10,10 +10,10 @@ from dqlite_py.loop.promise import Promise
 
 
 def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:
-    told: list[str] = []
+    events: list[str] = []
 
     async def main() -> None:
-        owner = TaskOwner(lambda error: told.append(repr(error)))
+        owner = TaskOwner(lambda error: events.append(repr(error)))
         first: Promise[str] = Promise()
         second: Promise[str] = Promise()
 
@@ -22,18 +22,18 @@ def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:
             assert answer.flush_callbacks is not None
             answer.flush_callbacks()
 
-        def first_told(answer: Promise[Any]) -> None:
+        def on_first_done(answer: Promise[Any]) -> None:
             give(second, "second")
-            told.append(answer.result())
+            events.append(answer.result())
 
-        owner.watch_promise(first, first_told)
-        owner.watch_promise(second, lambda answer: told.append(answer.result()))
+        owner.watch_promise(first, on_first_done)
+        owner.watch_promise(second, lambda answer: events.append(answer.result()))
         give(first, "first")
-        assert told == ["first"]
+        assert events == ["first"]
         await owner.wait_until_idle()
 
     asyncio.run(main())
-    assert told == ["first", "second"]
+    assert events == ["first", "second"]
 
 
 def test_a_failing_connection_does_not_block_the_responses_of_others() -> None:
@@ -46,12 +46,12 @@ def test_a_failing_connection_does_not_block_the_responses_of_others() -> None:
     async def main() -> None:
         owner = TaskOwner(failures.append)
 
-        def told(_answer: Promise[Any]) -> None:
+        def on_done(_answer: Promise[Any]) -> None:
             owner.call_after_completion_batch(break_down)
             owner.call_after_completion_batch(lambda: flushed.append("the other"))
 
         answer: Promise[int] = Promise()
-        owner.watch_promise(answer, told)
+        owner.watch_promise(answer, on_done)
         answer.set_result(1)
         await owner.wait_until_idle()
 

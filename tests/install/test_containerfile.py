@@ -104,7 +104,7 @@ def test_the_image_serves_as_its_own_user(tmp_path: Path) -> None:
         image = build(found, context)
         server = image.root
         server.serve(image.line(shlex.join([*image.entrypoint, *image.command])))
-        asks = image.line("dqlite-py sql app --create -m csv -c 'SELECT 6 * 7'")
-        eventually(lambda: server.run(asks).stdout.split()[-1:] == ["42"], "an answer", START_TIMEOUT_S)
+        query_command = image.line("dqlite-py sql app --create -m csv -c 'SELECT 6 * 7'")
+        eventually(lambda: server.run(query_command).stdout.split()[-1:] == ["42"], "an answer", START_TIMEOUT_S)
         kept = server.path / "data" / "member"
         assert {path.stat().st_uid for path in kept.rglob("*")} == {2379}

@@ -402,9 +402,9 @@ def test_settings_can_be_checked_without_a_start(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["server", "--check-config", "--name=n1", "--v2-deprecation=gone"]) == 0
-    told = capsys.readouterr()
-    assert told.out
-    assert "--v2-deprecation" in told.err
+    captured = capsys.readouterr()
+    assert captured.out
+    assert "--v2-deprecation" in captured.err
     assert main(["server", "--check-config", "--election-timeout=3"]) == 2
     assert "--election-timeout: 3" in capsys.readouterr().err
     assert not any(tmp_path.iterdir())

@@ -108,17 +108,17 @@ def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine]
     machines = machines[:3]
     install_datastore(machines)
     lost = find_leader(machines)
-    asking = next(one for one in machines if one is not lost)
-    shutil.copy(program, asking.path / "local" / "k3s-calls")
-    flags = datastore_flags(asking)
-    until, printed = asking.path / "run" / "until", asking.path / "run" / "printed"
+    client_machine = next(one for one in machines if one is not lost)
+    shutil.copy(program, client_machine.path / "local" / "k3s-calls")
+    flags = datastore_flags(client_machine)
+    until, printed = client_machine.path / "run" / "until", client_machine.path / "run" / "printed"
     os.mkfifo(until)
 
     def lines() -> int:
         return printed.read_text().count("\n") if printed.exists() else 0
 
     with ThreadPoolExecutor(1) as thread:
-        calling = thread.submit(asking.run, f"k3s-calls {flags} </run/until >/run/printed")
+        calling = thread.submit(client_machine.run, f"k3s-calls {flags} </run/until >/run/printed")
         with until.open("w"):  # the program runs until this is closed
             eventually(lambda: calling.done() or lines() > 1, "k3s writes", FAILOVER_S)
             lost.kill("dqlite-py.service")

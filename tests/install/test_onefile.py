@@ -89,8 +89,8 @@ def test_servers_and_sql_on_machines_without_python(program: Path, tmp_path: Pat
             machine.wait_for(timeout_s=START_TIMEOUT_S)
         match = "LIKE '%n%'" if program.name.endswith("armv7l") else "REGEXP 'n'"  # it has no RE2
         sql = f"CREATE TABLE t (x); INSERT INTO t VALUES ('ann'); SELECT x FROM t WHERE x {match}"
-        asked = f'sql app --create --endpoints=10.0.0.2:2379 -m csv -c "{sql}"'
-        done = machines.all[1].run(inside(machines.all[1], asked), START_TIMEOUT_S)
+        sql_command = f'sql app --create --endpoints=10.0.0.2:2379 -m csv -c "{sql}"'
+        done = machines.all[1].run(inside(machines.all[1], sql_command), START_TIMEOUT_S)
         assert done.returncode == 0, done.stderr
         assert done.stdout.splitlines()[-1] == "ann"
 

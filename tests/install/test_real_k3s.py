@@ -194,7 +194,7 @@ def rollback(cluster: Cluster) -> None:
         wait_for_k3s(machine)
         assert cluster.ledger.differences(list_objects(machine, "&resourceVersion=0")) == []
         assert int(call(machine, "GET", CONFIGMAPS)["metadata"]["resourceVersion"]) > int(lost_version)
-        # A client that has seen the lost writes must be told to list again.
+        # A client that has seen the lost writes must be forced to list again.
         with watch(machine, CONFIGMAPS, lost_version) as stream:
             (event,) = eventually(stream.events, "the watch is refused", TIMEOUT_S)
         assert (event["type"], event["object"]["code"]) == ("ERROR", 410)

@@ -33,7 +33,7 @@ def test_a_client_sees_what_grpc_and_etcd_promise(
 ) -> None:
     wanted = PROGRAMS[name].expected(QUICK)
     if name not in seen:
-        seen[name] = ask(server, name, list(wanted), QUICK, build=may_build)
+        seen[name] = run_scenarios(server, name, list(wanted), QUICK, build=may_build)
     assert seen[name][scenario] == wanted[scenario]
 
 
@@ -42,10 +42,12 @@ def test_a_client_sees_what_grpc_and_etcd_promise(
 def test_thousands_of_streams_on_one_connection(name: str, server: ServerProcess, may_build: bool) -> None:
     every = PROGRAMS[name].expected(LONG)
     wanted = {scenario: every[scenario] for scenario in REPEATING}
-    found = ask(server, name, ["unary", *wanted], LONG, build=may_build)
+    found = run_scenarios(server, name, ["unary", *wanted], LONG, build=may_build)
     assert {scenario: found[scenario] for scenario in REPEATING} == wanted
     assert server.running
 
 
-def ask(server: ServerProcess, name: str, scenarios: list[str], counts: RepeatCounts, **build: Any) -> Expectations:
+def run_scenarios(
+    server: ServerProcess, name: str, scenarios: list[str], counts: RepeatCounts, **build: Any
+) -> Expectations:
     return run_program(PROGRAMS[name], server.address.client, scenarios, counts, **build)

@@ -79,8 +79,8 @@ def test_a_library_sees_what_etcd_promises(
     library = LIBRARIES[name]
     wanted = library.expected()
     if name not in seen:
-        asked = [one for one in wanted if one != "auth"]
-        seen[name] = run_library(library, site.endpoints, site.files, asked, build=may_build)
+        scenarios = [one for one in wanted if one != "auth"]
+        seen[name] = run_library(library, site.endpoints, site.files, scenarios, build=may_build)
     assert seen[name][scenario] == wanted[scenario]
 
 
@@ -89,18 +89,18 @@ def guarded(site: TlsCluster) -> Iterator[TlsCluster]:
     """The same servers with authentication enabled."""
     client = site.client()
 
-    def ask(method: str, request: Any) -> bytes:
+    def call_auth(method: str, request: Any) -> bytes:
         return client.raw(AUTH + method, request.SerializeToString())
 
     for name, password in ((ROOT, ROOT_PASSWORD), (USER, PASSWORD)):
-        ask("UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
-        ask("RoleAdd", rpc.AuthRoleAddRequest(name=name))
-        ask("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
+        call_auth("UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
+        call_auth("RoleAdd", rpc.AuthRoleAddRequest(name=name))
+        call_auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
     perm = auth_pb2.Permission(
         permType=auth_pb2.Permission.READWRITE, key=ALLOWED_PREFIX, range_end=ALLOWED_PREFIX[:-1] + b"0"
     )
-    ask("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=USER, perm=perm))
-    ask("AuthEnable", rpc.AuthEnableRequest())
+    call_auth("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=USER, perm=perm))
+    call_auth("AuthEnable", rpc.AuthEnableRequest())
     yield site
     client.close()
 

@@ -125,8 +125,8 @@ def run_library(
     done = run([*program, *orders], TIMEOUT_S, env=env)
     seen: Seen = {}
     for line in done.stdout.splitlines():
-        told = json.loads(line)
-        seen[told.pop("scenario")] = told
+        result = json.loads(line)
+        seen[result.pop("scenario")] = result
     print(done.stderr)
     missing = set(scenarios) - set(seen)
     assert done.returncode == 0, f"{library.name}: exit {done.returncode}\n{done.stderr}"

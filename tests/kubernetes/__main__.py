@@ -83,9 +83,9 @@ def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[
     lines += ["", *_head("Datastore calls in the steps without restarts", [f"{name}, mean ms (p99)" for name in names])]
     for operation in sorted({one for result in results.values() for one in result.latencies}):
         found = [result.latencies.get(operation) for result in results.values()]
-        told = [f"{one.mean_ms:.1f} ({one.p99_ms:.0f})" if one else "-" for one in found]
+        latency_cells = [f"{one.mean_ms:.1f} ({one.p99_ms:.0f})" if one else "-" for one in found]
         counts = " / ".join(f"{one.calls if one else 0:,}" for one in found)
-        lines.append(_line(f"{operation}, {counts} calls", told))
+        lines.append(_line(f"{operation}, {counts} calls", latency_cells))
     memory = [f"{result.memory_mb:.0f} MB" for result in results.values()]
     return [*lines, _line("Memory per member", memory)]
 
@@ -156,8 +156,8 @@ def main() -> int:
         return 2
     folder = Path(given.keep or tempfile.mkdtemp(prefix="dqlite-kubernetes-")).resolve()
     folder.mkdir(exist_ok=True)
-    told = describe_conditions(f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short)
-    say(told)
+    conditions = describe_conditions(f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short)
+    say(conditions)
     size = SHORT if given.short else WorkloadSize()
     results = {}
     for name in ("dqlite_py", "etcd"):
@@ -166,7 +166,7 @@ def main() -> int:
             ca = Authority(place / "certificates")
             store = dqlite_datastore(earlier, ca, place) if name == "dqlite_py" else etcd_datastore(etcd, ca, place)
             results[name] = run_workload(store, found, size, place)
-    lines = [*format_tables(results, size), "", told]
+    lines = [*format_tables(results, size), "", conditions]
     print("\n".join(["", *lines, ""]))
     code = report_errors(results)
     if given.write and code == 0:

@@ -102,7 +102,7 @@ def count_stale_reads(audit: Iterable[str]) -> int:
             made.append(event["stageTimestamp"])
         elif event["verb"] == "get" and code == http.HTTPStatus.NOT_FOUND:
             missed.append(event["requestReceivedTimestamp"])
-    return sum(asked > min(made) for asked in missed) if made else 0
+    return sum(received_at > min(made) for received_at in missed) if made else 0
 
 
 def _kind(source: str, text: str) -> str:

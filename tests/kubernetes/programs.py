@@ -54,8 +54,8 @@ def programs(build_minutes: float, say: Say) -> Programs:
 def _compile(name: str, folder: Path, deadline_s: float, say: Say) -> None:
     """Build one binary at the lowest priority, logging progress once a minute."""
     major, minor, _ = VERSION.split(".")
-    told = {"gitVersion": f"v{VERSION}", "gitMajor": major, "gitMinor": minor}
-    stamps = [f"-X k8s.io/component-base/version.{key}={value}" for key, value in told.items()]
+    version_fields = {"gitVersion": f"v{VERSION}", "gitMajor": major, "gitMinor": minor}
+    stamps = [f"-X k8s.io/component-base/version.{key}={value}" for key, value in version_fields.items()]
     flags = ["-p", str(JOBS), "-ldflags", " ".join(["-s -w", *stamps]), "-o", str(folder / name)]
     began_s = time.monotonic()
     log = folder / f"{name}.log"

@@ -105,9 +105,9 @@ class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
 
     def _note(self, method: str, sent: Sequence[bytes], got: Sequence[bytes]) -> None:
         if method.split("/")[0] in RECORDED and method != WATCH and sent:
-            ask, answer = types(method)
-            told = merge_parts(answer.FromString(one) for one in got) if got else None
-            self.calls.append(RecordedCall(method, ask.FromString(sent[0]), told))
+            request_type, response_type = types(method)
+            response = merge_parts(response_type.FromString(one) for one in got) if got else None
+            self.calls.append(RecordedCall(method, request_type.FromString(sent[0]), response))
 
 
 @contextmanager
@@ -161,11 +161,11 @@ def list_at_old_revision(day: WorkloadRun) -> None:
 # --- selecting representative calls ---------------------------------------------------------------
 def kind(call: RecordedCall) -> Hashable:
     """Return a signature that is equal for calls that differ only in keys, values and numbers."""
-    answer, told = call.response, None
+    answer, response_shape = call.response, None
     if answer is not None:
         found = getattr(answer, "range_response", answer)
-        told = tuple(bool(getattr(found, name, None)) for name in ("succeeded", "more", "kvs"))
-    return call.method, _shape(call.request), told
+        response_shape = tuple(bool(getattr(found, name, None)) for name in ("succeeded", "more", "kvs"))
+    return call.method, _shape(call.request), response_shape
 
 
 def _shape(message: Any) -> Hashable:

@@ -50,9 +50,9 @@ def read_recorded_calls() -> list[RecordedCall]:
     found = []
     for line in FILE.read_text().splitlines():
         method, request, answer, error = json.loads(line)
-        asks, answers = types(method)
-        told = None if answer is None else text_format.Parse(answer, answers())
-        found.append(RecordedCall(method, text_format.Parse(request, asks()), told, error))
+        request_type, response_type = types(method)
+        response = None if answer is None else text_format.Parse(answer, response_type())
+        found.append(RecordedCall(method, text_format.Parse(request, request_type()), response, error))
     return found
 
 
@@ -94,19 +94,19 @@ class Replayer:
     def _one(self, call: RecordedCall, watching: ExitStack) -> RecordedCall:
         made = RecordedCall(call.method, _copy(call.request))
         self._translate(made.request)
-        asked = _copy(made.request)
+        request = _copy(made.request)
         ids = {number: one for one, number in self._ids.items()}
-        for part in _parts(asked):
+        for part in _parts(request):
             if getattr(part, "lease", 0):
                 part.lease = ids[part.lease]
         if call.method == WATCH:
             stream = watching.enter_context(Stream(self._stub(call.method), TIMEOUT_S, ""))
-            stream.send(rpc.WatchRequest(create_request=asked))
+            stream.send(rpc.WatchRequest(create_request=request))
             assert next(stream).created
             self._watches.append((made, stream))
             return made
         try:
-            parts = self._stub(call.method)(iter([asked]), timeout=TIMEOUT_S)
+            parts = self._stub(call.method)(iter([request]), timeout=TIMEOUT_S)
             made.response = merge_parts(parts)
         except grpc.RpcError as error:
             refused = to_rpc_failed(error)

@@ -36,23 +36,23 @@ def test_calls_of_several_processes_are_added_up() -> None:
     assert calls.latencies() == {"get": Latency(200, 2.0, 5.0)}
 
 
-def _audited(verb: str, code: int, asked: int, answered: int) -> str:
+def _audited(verb: str, code: int, received_us: int, responded_us: int) -> str:
     event = {
         "verb": verb,
         "objectRef": {"resource": "namespaces", "name": "kube-system"},
         "responseStatus": {"code": code},
-        "requestReceivedTimestamp": f"2026-12-23T22:37:29.{asked:06}Z",
-        "stageTimestamp": f"2026-12-23T22:37:29.{answered:06}Z",
+        "requestReceivedTimestamp": f"2026-12-23T22:37:29.{received_us:06}Z",
+        "stageTimestamp": f"2026-12-23T22:37:29.{responded_us:06}Z",
     }
     return json.dumps(event)
 
 
-@pytest.mark.parametrize(("asked", "missed"), [(10, 0), (25, 0), (31, 1)])
-def test_only_a_read_that_starts_after_the_write_counts_as_stale(asked: int, missed: int) -> None:
+@pytest.mark.parametrize(("received_us", "missed"), [(10, 0), (25, 0), (31, 1)])
+def test_only_a_read_that_starts_after_the_write_counts_as_stale(received_us: int, missed: int) -> None:
     made = _audited("create", 201, 20, 30)
     found = _audited("get", 200, 50, 60)
-    assert count_stale_reads([_audited("get", 404, asked, 40), made, found]) == missed
-    assert count_stale_reads([_audited("get", 404, asked, 40)]) == 0
+    assert count_stale_reads([_audited("get", 404, received_us, 40), made, found]) == missed
+    assert count_stale_reads([_audited("get", 404, received_us, 40)]) == 0
 
 
 def test_calls_before_a_measurement_are_subtracted() -> None:

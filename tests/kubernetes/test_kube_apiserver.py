@@ -105,10 +105,10 @@ class ApiServer:
         """Wait until every cache has caught up, and check that it equals the store."""
         for cache in self.caches:
             assert await cache.check(FRESH_AT_END_S)
-        told = latest_acknowledged(self.controllers)
-        assert told
+        acknowledged = latest_acknowledged(self.controllers)
+        assert acknowledged
         for cache in self.caches:
-            assert_acknowledged(cache, told)
+            assert_acknowledged(cache, acknowledged)
 
 
 def test_caches_equal_the_store_across_leader_kills() -> None:

@@ -255,12 +255,12 @@ def renew_leases(run: WorkloadRun) -> None:
 
 
 def create_events(run: WorkloadRun) -> None:
-    def tell(number: int) -> None:
+    def create_event(number: int) -> None:
         about = {"kind": "Pod", "namespace": "default", "name": f"pod-{number}"}
         body = {"metadata": {"name": f"event-{number}"}, "involvedObject": about, "reason": "Told"}
         run.call("POST", f"{DEFAULT}/events", body)
 
-    run_parallel(tell, run.size.events)
+    run_parallel(create_event, run.size.events)
     assert run.count(f"{DEFAULT}/events?fieldSelector=reason%3DTold") > 0
 
 
@@ -327,8 +327,8 @@ def watch_changes(run: WorkloadRun) -> None:
     seen: list[list[tuple[str, str]]] = [[] for _ in range(run.size.watchers)]
 
     def look(number: int) -> None:
-        with run.api.watch(f"{path}?resourceVersion={start}", TIMEOUT_S) as told:
-            for event in told:
+        with run.api.watch(f"{path}?resourceVersion={start}", TIMEOUT_S) as watch_events:
+            for event in watch_events:
                 if event["object"]["metadata"].get("name", "").startswith("watched-"):
                     version = event["object"]["metadata"]["resourceVersion"]
                     seen[number].append((event["type"], version))

@@ -51,13 +51,13 @@ def test_small_reads_are_served_during_a_flood_of_large_reads(server: ServerProc
     (flooding, flood), (other, read) = connection(server), connection(server)
     try:
         assert len(flood(EVERYTHING, timeout=TIMEOUT_S).kvs) == KEYS
-        asked = [flood.future(EVERYTHING, timeout=TIMEOUT_S) for _ in range(FLOOD)]
-        next(iter(asked)).result()
+        futures = [flood.future(EVERYTHING, timeout=TIMEOUT_S) for _ in range(FLOOD)]
+        next(iter(futures)).result()
         for _ in range(READS):
             assert len(read(ONE, timeout=TIMEOUT_S).kvs) == 1
-        answered = sum(one.done() for one in asked)
+        answered = sum(one.done() for one in futures)
         assert answered < FLOOD // 2, "the small reads waited for the large ones"
-        for one in asked:
+        for one in futures:
             one.cancel()
         assert len(read(ONE, timeout=TIMEOUT_S).kvs) == 1
     finally:

@@ -456,14 +456,14 @@ def test_a_starting_member_waits_briefly_for_its_peers() -> None:
 
 def test_a_comparison_is_scheduled_as_a_separate_client(monkeypatch: pytest.MonkeyPatch) -> None:
     trio = ThreeStores()
-    askers = []
+    callers = []
     for etcd in trio.stores.values():
         etcd.put(b"k")
 
         async def read(query: Callable[[Any], Any], etcd: SingleEtcd = etcd) -> Any:
-            askers.append(CURRENT_CLIENT.get())
+            callers.append(CURRENT_CLIENT.get())
             return etcd.replica.read_inline(query)
 
         monkeypatch.setattr(etcd.replica, "read", read)
     assert asyncio.run(trio.checks[FIRST].compare_members()) == 0
-    assert set(askers) == set(trio.checks.values())
+    assert set(callers) == set(trio.checks.values())

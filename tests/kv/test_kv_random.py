@@ -49,8 +49,8 @@ class ServiceAndModel:
         request = self.source.next()
         if request.method not in self.methods:
             return
-        ask, oracle = self.methods[request.method]
-        found = await call_service(ask, request)
+        handler, oracle = self.methods[request.method]
+        found = await call_service(handler, request)
         if is_malformed(request.message):
             assert isinstance(found, errors.RequestRefused)
             return
@@ -71,9 +71,9 @@ class ServiceAndModel:
             assert leases.keys_of_lease(session, lease) == model.lease_keys(lease)
 
 
-async def call_service(ask: Callable[[Any], Awaitable[Any]], request: Request) -> Any:
+async def call_service(handler: Callable[[Any], Awaitable[Any]], request: Request) -> Any:
     try:
-        return await ask(request.message)
+        return await handler(request.message)
     except errors.RequestRefused as refusal:
         return refusal
 

@@ -270,15 +270,15 @@ def test_more_changes_than_fit_in_a_revision_are_refused_atomically(
 # --- RangeStream ----------------------------------------------------------------------------------
 def stream_chunks(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> list[Any]:
     """Return the chunks of a RangeStream, calling ``between`` after each."""
-    told: list[Any] = []
+    parts: list[Any] = []
 
-    async def tell(piece: EncodedRangeResponse) -> None:
-        told.append(rpc.RangeStreamResponse.FromString(piece.serialize_for_stream()).range_response)
+    async def send_part(piece: EncodedRangeResponse) -> None:
+        parts.append(rpc.RangeStreamResponse.FromString(piece.serialize_for_stream()).range_response)
         if between is not None:
             await between()
 
-    asyncio.run(etcd.kv.range_stream(request, None, tell))
-    return told
+    asyncio.run(etcd.kv.range_stream(request, None, send_part))
+    return parts
 
 
 def merge_chunks(pieces: list[Any]) -> rpc.RangeResponse:
@@ -383,10 +383,10 @@ def test_writes_between_chunks_are_not_visible(monkeypatch: pytest.MonkeyPatch) 
 
 def test_compaction_of_its_revision_ends_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
-    told: list[Any] = []
+    parts: list[Any] = []
 
-    async def tell(piece: EncodedRangeResponse) -> None:
-        told.append(piece)
+    async def send_part(piece: EncodedRangeResponse) -> None:
+        parts.append(piece)
         await etcd.kv.put(rpc.PutRequest(key=b"k/9"))
         compaction = rpc.CompactionRequest(revision=etcd.kv.revision)
         await etcd.kv.compact(compaction)
@@ -394,8 +394,8 @@ def test_compaction_of_its_revision_ends_a_stream(monkeypatch: pytest.MonkeyPatc
 
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0")
     with pytest.raises(errors.Compacted):
-        asyncio.run(etcd.kv.range_stream(request, None, tell))
-    assert len(told) == 1
+        asyncio.run(etcd.kv.range_stream(request, None, send_part))
+    assert len(parts) == 1
 
 
 @pytest.mark.parametrize(
@@ -558,12 +558,12 @@ def test_an_adjusted_cached_count_equals_a_fresh_count(monkeypatch: pytest.Monke
             etcd.compact_fully(compacted)
         else:
             revision = rng.choice([0, rng.randrange(max(1, compacted), etcd.kv.revision + 1)])
-            asked = Range(key=b"1", range_end=rng.choice([b"3", b"\0"]), revision=revision)
-            asked.count_only = True
+            count_request = Range(key=b"1", range_end=rng.choice([b"3", b"\0"]), revision=revision)
+            count_request.count_only = True
             session = etcd.replica.session
             bound = store.first_row_id_after_revision(revision or etcd.kv.revision)
-            counted = store.count_keys(session, asked.key, asked.range_end, bound)
-            assert consume_response(etcd, asked).count == counted
+            counted = store.count_keys(session, count_request.key, count_request.range_end, bound)
+            assert consume_response(etcd, count_request).count == counted
 
 
 def test_ranges_with_long_keys_are_not_cached(etcd: SingleEtcd) -> None:

@@ -40,22 +40,22 @@ async def parts_of(etcd: SingleEtcd, fields: dict[str, Any]) -> AsyncGenerator[C
 
 
 def test_the_pin_is_renewed_before_each_part(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    told = []
+    renewals = []
     goes_on = RevisionPin.renew
 
-    async def telling(running: RevisionPin, revision: int) -> None:
-        told.append(revision)
+    async def recording_renew(running: RevisionPin, revision: int) -> None:
+        renewals.append(revision)
         await goes_on(running, revision)
 
-    monkeypatch.setattr(RevisionPin, "renew", telling)
+    monkeypatch.setattr(RevisionPin, "renew", recording_renew)
 
     async def take() -> None:
-        told_before = []
+        renewals_per_part = []
         async for _ in await parts_of(etcd, ALL):
-            told_before.append(len(told))
-            told.clear()
-        assert len(told_before) > LARGE
-        assert all(told_before[:-1]), "the last has no keys"
+            renewals_per_part.append(len(renewals))
+            renewals.clear()
+        assert len(renewals_per_part) > LARGE
+        assert all(renewals_per_part[:-1]), "the last has no keys"
 
     asyncio.run(take())
 

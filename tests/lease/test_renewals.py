@@ -33,12 +33,12 @@ class FakeLeader:
         self.individual_calls = 0
 
     async def renew_batch(self, payload: bytes) -> bytes:
-        asked = decode_int64s(payload)
-        self.batches.append(asked)
+        lease_ids = decode_int64s(payload)
+        self.batches.append(lease_ids)
         await asyncio.sleep(ROUND_S)
         if self.failure is not None:
             raise self.failure
-        return encode_int64s([self._renewed(lease) for lease in asked])
+        return encode_int64s([self._renewed(lease) for lease in lease_ids])
 
     async def renew_one(self, lease: int) -> int:
         self.individual_calls += 1
@@ -91,13 +91,13 @@ def test_a_failed_batch_fails_all_its_renewals_but_not_the_next_batch() -> None:
 def test_thousands_of_retried_expired_leases_do_not_block_other_renewals() -> None:
     async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         expired = range(1000, 1000 + 2 * MAX_SINGLE_RENEWALS_IN_FLIGHT)
-        asked = []
+        pending = []
         for _ in range(2 * MAX_BATCHES_IN_FLIGHT):
-            asked += [renewals.renew(lease) for lease in expired]
+            pending += [renewals.renew(lease) for lease in expired]
             await asyncio.sleep(ROUND_S)
         async with asyncio.timeout(2 * ROUND_S):
             assert await renewals.renew(1) == 9
-        assert {await renewed for renewed in asked} == {0}
+        assert {await renewed for renewed in pending} == {0}
         assert leader.individual_calls <= MAX_BATCHES_IN_FLIGHT * len(expired)
 
     run_scenario(scene)

@@ -41,8 +41,8 @@ def test_each_task_runs_once(
             consumer.terminate()
             consumer.wait(20)
     # A worker logs an error and retries if another worker has taken the task first.
-    told = log.read_text()
-    assert told.count(" ERROR:") == told.count(":Error reading from queue"), told
+    log_text = log.read_text()
+    assert log_text.count(" ERROR:") == log_text.count(":Error reading from queue"), log_text
     assert squares == [number * number for number in range(len(squares))]
     with database:
         assert sorted(ran.number for ran in errands.Ran.select()) == [*range(len(squares))]

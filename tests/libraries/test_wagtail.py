@@ -54,9 +54,9 @@ def test_the_page_tree_stays_consistent(cluster: Cluster, kill_leader: Callable[
     run("manage.py", "migrate")
     (tmp_path / "editor.py").write_text(EDITOR)
     log, added = tmp_path / "editor.log", tmp_path / "added"
-    told = f"import os; os.chdir({str(tmp_path)!r}); exec(open('editor.py').read())"
+    script = f"import os; os.chdir({str(tmp_path)!r}); exec(open('editor.py').read())"
     with log.open("wb") as output:
-        editor = spawn([sys.executable, str(tmp_path / "manage.py"), "shell", "-v", "0", "-c", told], output)
+        editor = spawn([sys.executable, str(tmp_path / "manage.py"), "shell", "-v", "0", "-c", script], output)
         try:
             for count in (5, 10):
                 eventually(

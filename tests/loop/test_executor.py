@@ -27,11 +27,11 @@ def test_a_cancelled_caller_keeps_its_slot_until_the_thread_ends() -> None:
         slow, aside = Slow(), BoundedExecutor(2)
         try:
             for _ in range(4):
-                asked = asyncio.create_task(aside.run(slow))
+                task = asyncio.create_task(aside.run(slow))
                 await asyncio.sleep(0)
                 await asyncio.sleep(0)
-                asked.cancel()
-                await asyncio.wait([asked])
+                task.cancel()
+                await asyncio.wait([task])
             last = asyncio.create_task(aside.run(slow))
             await asyncio.sleep(0)
             assert not last.done()

@@ -26,9 +26,9 @@ def test_the_callback_is_synchronous_and_steps_run_when_the_result_is_read() -> 
 def test_the_callback_of_a_resolved_promise_is_called_at_once() -> None:
     answer: Promise[int] = Promise()
     answer.set_result(1)
-    told: list[Any] = []
-    answer.add_done_callback(told.append)
-    assert told == [answer]
+    completed: list[Any] = []
+    answer.add_done_callback(completed.append)
+    assert completed == [answer]
 
 
 def test_a_steps_exception_is_raised_on_every_read() -> None:
@@ -95,12 +95,12 @@ def test_cancelling_the_waiter_cancels_the_promise() -> None:
 
 
 def test_cancel_notifies_once_and_does_not_change_a_resolved_promise() -> None:
-    told: list[Any] = []
+    completed: list[Any] = []
     answer: Promise[int] = Promise()
-    answer.add_done_callback(told.append)
+    answer.add_done_callback(completed.append)
     assert answer.cancel()
     assert not answer.cancel()
-    assert len(told) == 1
+    assert len(completed) == 1
     with pytest.raises(asyncio.CancelledError):
         answer.result()
     other: Promise[int] = Promise()

@@ -75,8 +75,8 @@ def queries() -> list[str]:
 
 
 def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
-    asked = [*(rule["expr"] for rule in rules()), *queries()]
-    names = {PARTS.sub("", name) for text in asked for name in NAME.findall(text)}
+    expressions = [*(rule["expr"] for rule in rules()), *queries()]
+    names = {PARTS.sub("", name) for text in expressions for name in NAME.findall(text)}
     assert len(names) > 20
     assert names - {*METRIC_FAMILIES, *CALLS, *PROCESS} == set()
 
@@ -93,8 +93,8 @@ def promtool(*arguments: str | Path) -> None:
 
 
 def test_prometheus_understands_the_dashboard(tmp_path: Path) -> None:
-    asked = [one.replace("$__rate_interval", "5m").replace("$job", "x") for one in queries()]
-    records = [{"record": f"panel:{at}", "expr": one} for at, one in enumerate(asked)]
+    expressions = [one.replace("$__rate_interval", "5m").replace("$job", "x") for one in queries()]
+    records = [{"record": f"panel:{at}", "expr": one} for at, one in enumerate(expressions)]
     file = tmp_path / "panels.yaml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": records}]}))
     promtool("check", "rules", file)

@@ -38,9 +38,9 @@ def test_another_secret_is_refused_on_both_sides_in_one_line() -> None:
         async with running(one, two):
             await asyncio.sleep(5)
             assert one.transport.connected_peers() == two.transport.connected_peers() == frozenset()
-            told = "the cluster tokens differ"
-            assert one.handler.disconnected == [(2, f"{address(2)}: {told}")]
-            assert set(two.handler.rejected) == {told}
+            reason = "the cluster tokens differ"
+            assert one.handler.disconnected == [(2, f"{address(2)}: {reason}")]
+            assert set(two.handler.rejected) == {reason}
             assert two.transport.counters.handshakes_rejected == len(two.handler.rejected)
 
     run_virtual(main)

@@ -55,13 +55,13 @@ def test_a_message_to_a_peer_that_is_down_is_dropped_and_reported() -> None:
         one = SimMember(network(), 1, [2])
         async with running(one):
             await until(lambda: one.handler.disconnected)
-            told = len(one.handler.unreachable)
+            reports_before = len(one.handler.unreachable)
             dropped = one.transport.counters.messages_dropped
             while one.transport.counters.messages_dropped == dropped:
                 one.transport.send(heartbeat(1, 2, 7))
                 await asyncio.sleep(1e-3)
             await asyncio.sleep(0)
-            assert len(one.handler.unreachable) > told
+            assert len(one.handler.unreachable) > reports_before
             assert one.handler.disconnected == [(2, "member2:2380 refused the connection")]
 
     run_virtual(main)
@@ -264,8 +264,8 @@ def test_two_processes_with_one_member_id_are_reported_once() -> None:
             await one.until_connected()
             async with running(copy):
                 await asyncio.sleep(30)
-        (told,) = [reason for reason in two.handler.rejected if "two servers" in reason]
-        assert "member 1," in told
+        (rejection,) = [reason for reason in two.handler.rejected if "two servers" in reason]
+        assert "member 1," in rejection
 
     run_virtual(main)
 

@@ -176,8 +176,8 @@ def test_unknown_extensions_are_ignored(words: object) -> None:
             with pytest.MonkeyPatch.context() as patch:
                 hello = Handshaker._hello_frame
 
-                def altered(own: Handshaker, *told: Any) -> bytes:
-                    return encode_frame([*decode_frame_body(hello(own, *told)[LENGTH_PREFIX_BYTES:])[:-1], words])
+                def altered(own: Handshaker, *arguments: Any) -> bytes:
+                    return encode_frame([*decode_frame_body(hello(own, *arguments)[LENGTH_PREFIX_BYTES:])[:-1], words])
 
                 patch.setattr(Handshaker, "_hello_frame", altered)
                 await handshaker.initiate(stream, 2, ConnectionEpoch(bytes(16), 1))

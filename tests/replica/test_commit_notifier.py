@@ -17,15 +17,15 @@ DELAY_S = 0.005
 LONG_S = 1.0
 
 
-def told_at(scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None) -> list[float]:
+def notification_times(scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None) -> list[float]:
     """Run a scenario, and return the times since its start at which followers were notified."""
 
     async def main() -> list[float]:
         loop = asyncio.get_running_loop()
-        began_s, told = loop.time(), list[float]()
-        await scene(CommitNotifier(lambda: told.append(loop.time() - began_s), DELAY_S))
+        began_s, times_s = loop.time(), list[float]()
+        await scene(CommitNotifier(lambda: times_s.append(loop.time() - began_s), DELAY_S))
         await asyncio.sleep(LONG_S)
-        return told
+        return times_s
 
     return run_virtual(main) if start_s is None else run_virtual(main, start_s=start_s)
 
@@ -36,7 +36,7 @@ def test_an_isolated_commit_is_sent_immediately() -> None:
         await asyncio.sleep(DELAY_S * 2)
         news.schedule_notification()
 
-    first_s, second_s = told_at(scene)
+    first_s, second_s = notification_times(scene)
     assert first_s == 0.0
     assert DELAY_S * 2 <= second_s < DELAY_S * 2.1
 
@@ -49,7 +49,7 @@ def test_a_commit_soon_after_another_is_delayed_briefly() -> None:
         await asyncio.sleep(DELAY_S / 2)
         news.schedule_notification()  # a newer commit does not extend the delay
 
-    first_s, second_s = told_at(scene)
+    first_s, second_s = notification_times(scene)
     assert first_s == 0.0
     assert DELAY_S * 1.5 <= second_s < DELAY_S * 1.6
 
@@ -61,7 +61,7 @@ def test_an_append_replaces_the_notification() -> None:
             await asyncio.sleep(DELAY_S / 3)
             news.cancel_notification()
 
-    assert told_at(scene) == [0.0]
+    assert notification_times(scene) == [0.0]
 
 
 def test_a_commit_after_an_append_gets_the_full_delay() -> None:
@@ -73,7 +73,7 @@ def test_a_commit_after_an_append_gets_the_full_delay() -> None:
         news.cancel_notification()
         news.schedule_notification()
 
-    _, second_s = told_at(scene)
+    _, second_s = notification_times(scene)
     assert DELAY_S * 2.3 <= second_s < DELAY_S * 2.4
 
 
@@ -83,7 +83,7 @@ def test_no_notification_is_sent_after_stop() -> None:
         news.schedule_notification()
         news.stop()
 
-    assert told_at(scene) == [0.0]
+    assert notification_times(scene) == [0.0]
 
 
 def test_float_rounding_does_not_make_the_timer_fire_forever() -> None:
@@ -95,7 +95,7 @@ def test_float_rounding_does_not_make_the_timer_fire_forever() -> None:
         news.schedule_notification()
         news.schedule_notification()
 
-    assert len(told_at(scene, start_s)) == 2
+    assert len(notification_times(scene, start_s)) == 2
 
 
 def test_requests_through_a_follower_do_not_wait_for_the_delay(tmp_path: Path) -> None:

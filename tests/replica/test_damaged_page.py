@@ -74,9 +74,9 @@ def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, le
         assert found == {b"key %d" % number: value(number) for number in range(PUTS)}
         eventually(lambda: kept(victim), "the damaged file is kept", timeout_s=30.0)
         log = victim.log()
-        (told,) = [line for line in log.splitlines() if b"database file damaged" in line]
-        assert b"etcd.sqlite" in told
-        assert b"%d" % page in told
+        (log_line,) = [line for line in log.splitlines() if b"database file damaged" in line]
+        assert b"etcd.sqlite" in log_line
+        assert b"%d" % page in log_line
         victim.wait_log(b"database file replaced")
         cluster.wait_leader().client.put(b"after", b"1")
         cluster.wait_same_revision()
@@ -125,14 +125,14 @@ def test_a_single_server_logs_damaged_checksums_and_continues(damaged: list[str]
         assert server.client.get(b"key") == b"1"
         server.client.put(b"key", b"2")
         log = server.log().splitlines()
-        (told,) = [line for line in log if b"checksums of a database file damaged" in line]
-        assert done in told
-        assert b"etcd.sqlite" in told
+        (log_line,) = [line for line in log if b"checksums of a database file damaged" in line]
+        assert done in log_line
+        assert b"etcd.sqlite" in log_line
 
 
-@pytest.mark.parametrize("asked", ["read", "dump", "dump of the table", "snapshot"])
+@pytest.mark.parametrize("operation", ["read", "dump", "dump of the table", "snapshot"])
 def test_a_request_that_needs_a_damaged_page_gets_the_reason(
-    asked: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    operation: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = Options(extra=("--page-check-rate=0",))
     with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as cluster:
@@ -151,7 +151,7 @@ def test_a_request_that_needs_a_damaged_page_gets_the_reason(
             "dump of the table": ["sql", "shop", "-c", ".dump item"],
             "snapshot": ["snapshot", "save", str(tmp_path / "saved.zip")],
         }
-        assert main([*commands[asked], *endpoint]) == 1
+        assert main([*commands[operation], *endpoint]) == 1
         (reason,) = capsys.readouterr().err.splitlines()
         assert "damaged" in reason
         assert "docs/disaster-recovery.md" in reason

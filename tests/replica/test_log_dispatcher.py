@@ -24,17 +24,17 @@ class FakeLog:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.write_s = 0.0005
-        self.asked: list[str] = []
+        self.placements: list[str] = []
         self.error: Exception | None = None
         clock = SimpleNamespace(now_s=lambda: self.now_s)
         self.pace = LogWriteDispatcher(self, self, clock, LIMITS)  # type: ignore[arg-type]
 
     async def run(self, job: Callable[[], Any]) -> Any:
-        self.asked.append("thread")
+        self.placements.append("thread")
         return job()
 
     async def run_inline_if_idle(self, job: Callable[[], Any]) -> Any:
-        self.asked.append("spot")
+        self.placements.append("spot")
         return job()
 
     def write(self, batches: object) -> object:
@@ -45,11 +45,11 @@ class FakeLog:
 
     def writes(self, *sizes_bytes: int) -> list[str]:
         """Write entries of these sizes and return where each write ran."""
-        self.asked.clear()
+        self.placements.clear()
         for size_bytes in sizes_bytes:
             entry = Entry(1, 1, EntryKind.NORMAL, b"x" * size_bytes)
             asyncio.run(self._write(AppendBatch(entries=(entry,))))
-        return list(self.asked)
+        return list(self.placements)
 
     async def _write(self, batch: AppendBatch) -> None:
         assert await self.pace.write([batch]) == [batch]
@@ -59,10 +59,10 @@ PROVED = [10] * 50  # enough fast writes for the disk to count as fast
 
 
 def test_writes_run_on_the_thread_until_the_disk_has_proved_fast() -> None:
-    asked = FakeLog().writes(*PROVED)
-    proving = asked.count("thread")
+    placements = FakeLog().writes(*PROVED)
+    proving = placements.count("thread")
     assert 20 < proving < 50
-    assert asked == ["thread"] * proving + ["spot"] * (50 - proving)
+    assert placements == ["thread"] * proving + ["spot"] * (50 - proving)
 
 
 def test_large_writes_never_run_inline() -> None:
@@ -87,9 +87,9 @@ def test_one_very_slow_write_sends_the_next_ones_to_the_thread() -> None:
     site.write_s = 0.5
     assert site.writes(10) == ["spot"]
     site.write_s = 0.0005
-    asked = site.writes(*[10] * 100)
-    assert asked[:30] == ["thread"] * 30
-    assert asked[-1] == "spot"
+    placements = site.writes(*[10] * 100)
+    assert placements[:30] == ["thread"] * 30
+    assert placements[-1] == "spot"
 
 
 def test_a_disk_that_becomes_slow_soon_stops_blocking_the_event_loop() -> None:

@@ -131,10 +131,10 @@ def test_p5_a_vote_survives_a_power_cut_so_a_term_has_one_leader(tmp_path: Path)
         isolate(cluster, voter)
         await voter.start()
         assert (voter.raw.term, voter.raw.vote) == (vote.term, elected.number)
-        asked = Message(
+        vote_request = Message(
             MessageKind.VOTE, to=voter.number, from_=old.number, term=vote.term, log_term=vote.term, index=1000
         )
-        voter.peers.on_message(asked)
+        voter.peers.on_message(vote_request)
         assert voter.raw.vote == elected.number
         await assert_identical(cluster)
 

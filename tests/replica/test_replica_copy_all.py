@@ -113,9 +113,9 @@ def test_a_copy_during_a_multi_part_transaction_records_its_first_part(tmp_path:
     run_scenario(tmp_path, scene, limits=PARTS)
 
 
-@pytest.mark.parametrize(("code", "told"), [(errno.ENOSPC, CopyRefused), (errno.EIO, DiskFailed)])
+@pytest.mark.parametrize(("code", "expected_error"), [(errno.ENOSPC, CopyRefused), (errno.EIO, DiskFailed)])
 def test_a_full_disk_refuses_the_copy_and_a_failing_disk_stops_the_member(
-    tmp_path: Path, code: int, told: type[Exception]
+    tmp_path: Path, code: int, expected_error: type[Exception]
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -126,11 +126,11 @@ def test_a_full_disk_refuses_the_copy_and_a_failing_disk_stops_the_member(
             return OSError(code, os.strerror(code)) if failing else None
 
         leader.disk.fault = fault
-        with pytest.raises(told):
+        with pytest.raises(expected_error):
             await leader.replica.copy_all()
         leader.disk.fault = None
         await asyncio.sleep(0.1)
-        assert (leader.stopped_by is None) == (told is CopyRefused)
+        assert (leader.stopped_by is None) == (expected_error is CopyRefused)
 
     run_scenario(tmp_path, scene)
 

@@ -45,7 +45,7 @@ def test_an_unconfirmed_read_counts_as_retried_and_then_as_timed_out() -> None:
 
 def test_slow_applies_are_counted_and_logged() -> None:
     async def scene() -> None:
-        told: list[tuple[str, dict[str, Any]]] = []
+        events: list[tuple[str, dict[str, Any]]] = []
         counters, applied = ReplicaCounters(), AppliedIndex(4)
 
         async def slowly(_index: int) -> None:
@@ -55,7 +55,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
             return None
 
         def report(event: str, fields: dict[str, Any]) -> None:
-            told.append((event, fields))
+            events.append((event, fields))
 
         around: Any = SimpleNamespace(
             apply_conf_change=lambda _entry: None,
@@ -78,7 +78,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
         applier.submit(Message(MessageKind.STORAGE_APPLY, entries=(entry,)))
         await applier.wait_idle()
         assert (counters.slow_applies, counters.apply_s.count, applied.index) == (1, 1, 5)
-        assert told == [("applying log entries took too long", {"taken_s": 0.3, "index": 5, "entries": 1})]
+        assert events == [("applying log entries took too long", {"taken_s": 0.3, "index": 5, "entries": 1})]
         running.cancel()
 
     run_virtual(scene)

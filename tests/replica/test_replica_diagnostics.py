@@ -22,11 +22,11 @@ from tests.replica.replica_env import partial_env
 async def wait_for_reason(cluster: SimCluster, member: SimReplica, *words: str) -> None:
     """Wait until the member's reason for not being ready contains these words."""
 
-    def told() -> bool:
+    def has_reason() -> bool:
         why = member.replica.why_not_ready()
         return all(word in f"{why.reason} {why.remedy}" for word in words)
 
-    await cluster.wait_for(told, " ".join(words))
+    await cluster.wait_for(has_reason, " ".join(words))
 
 
 def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:

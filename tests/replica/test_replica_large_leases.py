@@ -136,8 +136,8 @@ def test_a_new_lease_with_the_same_id_is_not_expired(tmp_path: Path) -> None:
         await fill(leader, service)
         await asyncio.sleep(4 * TTL_S)
         assert await keys(leader) == [b"fresh"]
-        told = await service.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=LEASE))
-        assert told.grantedTTL == 1000
+        response = await service.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=LEASE))
+        assert response.grantedTTL == 1000
 
     play_with_leases(tmp_path, scene)
 

@@ -26,10 +26,10 @@ def revoke(service: LeaseService, lease: int) -> Any:
 
 
 async def assert_lives(service: LeaseService) -> None:
-    told = await service.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=LEASE, keys=True))
-    assert told.grantedTTL == LONG_S
-    assert told.TTL > LONG_S - 10 * SHORT_S
-    assert list(told.keys) == [b"mine"]
+    response = await service.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=LEASE, keys=True))
+    assert response.grantedTTL == LONG_S
+    assert response.TTL > LONG_S - 10 * SHORT_S
+    assert list(response.keys) == [b"mine"]
     assert (await service.keep_alive(rpc_pb2.LeaseKeepAliveRequest(ID=LEASE))).TTL == LONG_S
 
 

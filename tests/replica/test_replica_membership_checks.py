@@ -105,7 +105,7 @@ def test_a_member_is_removed_as_etcd_would(
 
 
 @pytest.mark.parametrize(
-    ("asked_for", "stays", "let_in"),
+    ("requested", "stays", "let_in"),
     [
         (member(4, name=""), False, False),
         (member(4, name="n4", learner=True), False, True),
@@ -113,9 +113,9 @@ def test_a_member_is_removed_as_etcd_would(
     ],
 )
 def test_every_new_member_starts_as_a_learner_and_only_an_added_learner_stays_one(
-    asked_for: Member, stays: bool, let_in: bool
+    requested: Member, stays: bool, let_in: bool
 ) -> None:
-    newcomer = as_new_learner(asked_for)
+    newcomer = as_new_learner(requested)
     assert newcomer.is_learner
     assert (newcomer.stays_learner, newcomer.is_self_joined) == (stays, let_in)
 
@@ -132,8 +132,8 @@ def test_older_releases_read_every_kind_of_learner_as_a_learner() -> None:
 
 def test_an_update_by_a_leader_of_an_earlier_version_does_not_make_a_learner_vote() -> None:
     there = catalog(*STARTED, member(4, stays=True))
-    told = MemberChangeContext(b"", member(4, name="new", learner=True), "")
-    after = apply_member_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 4), told)
+    context = MemberChangeContext(b"", member(4, name="new", learner=True), "")
+    after = apply_member_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 4), context)
     assert after.member(4) == member(4, name="new", stays=True)
 
 

@@ -234,12 +234,12 @@ def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) ->
         voter, candidate = others_than(cluster, leader)
         isolate(cluster, voter)
         raw, driver = voter.raw, voter.driver
-        asked = Message(MessageKind.VOTE, to=voter.number, term=raw.term + 1, context=TRANSFER_CONTEXT)
-        driver.step(replace(asked, from_=leader.number))  # its log is too short
+        vote_request = Message(MessageKind.VOTE, to=voter.number, term=raw.term + 1, context=TRANSFER_CONTEXT)
+        driver.step(replace(vote_request, from_=leader.number))  # its log is too short
         driver.process_outputs()
         await asyncio.sleep(0.05)
-        assert (raw.term, raw.vote) == (asked.term, 0)
-        driver.step(replace(asked, from_=candidate.number, log_term=asked.term, index=1000))
+        assert (raw.term, raw.vote) == (vote_request.term, 0)
+        driver.step(replace(vote_request, from_=candidate.number, log_term=vote_request.term, index=1000))
         driver.process_outputs()
         assert raw.vote == candidate.number
         await asyncio.sleep(0.05)
@@ -249,7 +249,7 @@ def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) ->
         storage = RaftStorage.open(voter.disk, f"{voter.path}/raft", manifest, SMALL_STORAGE)
         hard_state, _ = storage.initial_state()
         storage.close()
-        assert (hard_state.term, hard_state.vote) == (asked.term, candidate.number)
+        assert (hard_state.term, hard_state.vote) == (vote_request.term, candidate.number)
 
     run_scenario(tmp_path, scene)
 

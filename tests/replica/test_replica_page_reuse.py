@@ -70,18 +70,18 @@ def test_a_transfer_resumes_if_the_digests_are_resent_during_the_search(tmp_path
             await put_many(leader, "new", 25)
             await leader.replica.checkpoint()
         await away.start()
-        asked = asyncio.Event()
+        digests_requested = asyncio.Event()
         handlers = away.parts.router._handlers
         look = handlers[page_reuse.PAGE_DIGESTS_CALL]
 
         async def own(payload: bytes) -> bytes:
             if away.sink._incoming is not None and away.sink._incoming.file_number:
-                asked.set()
+                digests_requested.set()
             return await look(payload)
 
         handlers[page_reuse.PAGE_DIGESTS_CALL] = own
         as_before = slow_down(away, "app-writer", 2.0)
-        await asked.wait()
+        await digests_requested.wait()
         cluster.network.drop_connections(leader.name, away.name)
         await cluster.wait_for(lambda: away.snapshots_received, "a snapshot")
         as_before()

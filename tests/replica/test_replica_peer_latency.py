@@ -56,10 +56,10 @@ class LeapingClock:
 
 
 def distances(
-    around: FakeTransport, limits: ReplicaLimits, told: list[tuple[str, str]]
+    around: FakeTransport, limits: ReplicaLimits, warnings: list[tuple[str, str]]
 ) -> tuple[PeerLatencyMonitor, RawNode]:
     def warn(_event: str, facts: dict[str, Any]) -> None:
-        told.append((facts["peer"], facts["remedy"]))
+        warnings.append((facts["peer"], facts["remedy"]))
 
     core = Cluster((1, *around.peer_ids()), check_quorum=True)[1]
     env = partial_env(limits=limits, clock=LeapingClock(), log_warning=warn)
@@ -92,17 +92,17 @@ def test_the_election_timeout_follows_the_rtt_of_the_nearest_quorum(
 
 
 def test_a_configured_timeout_is_not_adapted_and_one_warning_is_logged() -> None:
-    told: list[tuple[str, str]] = []
+    warnings: list[tuple[str, str]] = []
     around = FakeTransport({2: [5.0] * 9 + [0.2], 3: [0.7] * 9})
-    measured, core = distances(around, ReplicaLimits(max_election_ticks=10), told)
+    measured, core = distances(around, ReplicaLimits(max_election_ticks=10), warnings)
     for _ in range(3):
         measured.adapt_if_due()
-    assert told == []
+    assert warnings == []
     around.counters.peers[3].last_round_trips_s.append(0.9)
     around.away.add(2)
     for _ in range(3):
         measured.adapt_if_due()
-    assert told == [("3", "start all members with --election-timeout=2100")]
+    assert warnings == [("3", "start all members with --election-timeout=2100")]
     assert core.election_tick == 10
 
 

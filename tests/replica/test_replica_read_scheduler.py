@@ -54,7 +54,7 @@ class SchedulerHarness:
         self.stops: list[ReadCancellation] = []
         self.ended_s: dict[str, list[float]] = {}
 
-    def ask(self, client: object, name: str, cost_s: float) -> asyncio.Task[Any]:
+    def submit(self, client: object, name: str, cost_s: float) -> asyncio.Task[Any]:
         def job(stop: ReadCancellation) -> float:
             self.begun.append((client, name))
             self.stops.append(stop)
@@ -69,7 +69,7 @@ class SchedulerHarness:
         return asyncio.get_running_loop().create_task(read(), context=context)
 
     def flood(self, client: object, count: int, cost_s: float) -> list[asyncio.Task[Any]]:
-        return [self.ask(client, "flood", cost_s) for _ in range(count)]
+        return [self.submit(client, "flood", cost_s) for _ in range(count)]
 
 
 def play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -87,12 +87,12 @@ def test_a_flood_of_long_reads_delays_another_client_by_one_of_them_at_most() ->
         scene, flooder, other = SchedulerHarness(), Client(), Client()
         flood = scene.flood(flooder, 100, BIG_S)
         await begun(flood)
-        await scene.ask(other, "other", SMALL_S)
+        await scene.submit(other, "other", SMALL_S)
         assert scene.ended_s["other"][0] <= BIG_S + 2 * SMALL_S
         # The flooder's reads are now known to be slow, so one thread is kept free of them.
         for _ in range(50):
             before_s = asyncio.get_running_loop().time()
-            await scene.ask(other, "other", SMALL_S)
+            await scene.submit(other, "other", SMALL_S)
             assert scene.ended_s["other"][-1] - before_s <= 2 * SMALL_S
         assert not any(one.done() for one in flood[5:])
         await asyncio.gather(*flood)
@@ -105,7 +105,7 @@ def test_two_clients_get_equal_time_regardless_of_the_cost_of_their_reads(cost_s
     async def main() -> None:
         scene, one, two = SchedulerHarness(threads=1), Client(), Client()
         dear = scene.flood(one, 200, cost_s)
-        cheap = [scene.ask(two, "cheap", SMALL_S) for _ in range(2_000)]
+        cheap = [scene.submit(two, "cheap", SMALL_S) for _ in range(2_000)]
         await asyncio.wait([*dear[100:101], *cheap[1_900:1_901]], return_when="FIRST_COMPLETED")
         spent_s = {"flood": cost_s * len(scene.ended_s["flood"]), "cheap": SMALL_S * len(scene.ended_s["cheap"])}
         assert abs(spent_s["flood"] - spent_s["cheap"]) < 5 * cost_s, spent_s
@@ -131,7 +131,7 @@ def test_an_idle_client_accumulates_no_credit() -> None:
         scene, steady, late = SchedulerHarness(threads=1), Client(), Client()
         flood = scene.flood(steady, 1_000, SMALL_S)
         await asyncio.wait(flood[500:501])
-        burst = [scene.ask(late, "burst", SMALL_S) for _ in range(100)]
+        burst = [scene.submit(late, "burst", SMALL_S) for _ in range(100)]
         done_before = sum(one.done() for one in flood)
         await asyncio.gather(*burst)
         assert sum(one.done() for one in flood) - done_before >= 95
@@ -143,7 +143,7 @@ def test_an_idle_client_accumulates_no_credit() -> None:
 def test_long_reads_leave_one_thread_free_unless_there_is_only_one() -> None:
     async def main(threads: int, at_once: int) -> None:
         scene, client = SchedulerHarness(threads), Client()
-        await scene.ask(client, "first", BIG_S)
+        await scene.submit(client, "first", BIG_S)
         flood = scene.flood(client, 10, BIG_S)
         before_s = asyncio.get_running_loop().time()
         await asyncio.gather(*flood)
@@ -157,15 +157,15 @@ def test_long_reads_leave_one_thread_free_unless_there_is_only_one() -> None:
 def test_a_read_cancelled_while_waiting_never_starts() -> None:
     async def main() -> None:
         scene, client = SchedulerHarness(threads=1), Client()
-        first = scene.ask(client, "first", SMALL_S)
-        waiting = [scene.ask(client, "never", SMALL_S) for _ in range(20)]
+        first = scene.submit(client, "first", SMALL_S)
+        waiting = [scene.submit(client, "never", SMALL_S) for _ in range(20)]
         await begun(waiting)
         for one in waiting:
             one.cancel()
         await asyncio.wait(waiting)
         assert scene.turns.waiting == 0
         await first
-        await scene.ask(client, "last", SMALL_S)
+        await scene.submit(client, "last", SMALL_S)
         assert [name for _, name in scene.begun] == ["first", "last"]
 
     play(main)
@@ -174,13 +174,13 @@ def test_a_read_cancelled_while_waiting_never_starts() -> None:
 def test_a_read_cancelled_while_running_is_interrupted() -> None:
     async def main() -> None:
         scene, client = SchedulerHarness(threads=1), Client()
-        running = scene.ask(client, "running", BIG_S)
+        running = scene.submit(client, "running", BIG_S)
         await begun([running])
         assert [one.cancelled for one in scene.stops] == [False]
         running.cancel()
         await asyncio.wait([running])
         assert [one.cancelled for one in scene.stops] == [True]
-        await scene.ask(client, "next", SMALL_S)
+        await scene.submit(client, "next", SMALL_S)
         assert scene.ended_s["next"][0] >= BIG_S, "the thread is busy until its query has ended"
 
     play(main)
@@ -195,7 +195,7 @@ def test_the_longest_queue_loses_reads_when_too_many_wait(monkeypatch: pytest.Mo
         await begun(flood)
         assert [one.done() for one in flood] == [False] * 11 + [True]
         assert isinstance(flood[11].exception(), TooManyRequests)
-        fine = [scene.ask(other, "fine", SMALL_S) for _ in range(5)]
+        fine = [scene.submit(other, "fine", SMALL_S) for _ in range(5)]
         await asyncio.gather(*fine)
         await asyncio.wait(flood)
         refused = [one for one in flood if one.exception() is not None]
@@ -208,12 +208,12 @@ def test_the_longest_queue_loses_reads_when_too_many_wait(monkeypatch: pytest.Mo
 def test_a_client_with_unsent_responses_is_skipped_until_it_catches_up() -> None:
     async def main() -> None:
         scene, slow, other = SchedulerHarness(threads=1), client_context.ClientState(), Client()
-        first = scene.ask(slow, "first", SMALL_S)
+        first = scene.submit(slow, "first", SMALL_S)
         held_back = scene.flood(slow, 5, SMALL_S)
         await begun(held_back)
         slow.reads_paused = True
         await first
-        await asyncio.gather(*(scene.ask(other, "other", BIG_S) for _ in range(3)))
+        await asyncio.gather(*(scene.submit(other, "other", BIG_S) for _ in range(3)))
         assert not any(one.done() for one in held_back)
         held_back[0].cancel()
         await begun(held_back)
@@ -233,7 +233,7 @@ def test_held_back_reads_count_against_the_limit_and_fail_on_close(monkeypatch: 
         slow.reads_paused = True
         held_back = scene.flood(slow, 10, SMALL_S)
         await begun(held_back)
-        await asyncio.gather(*(scene.ask(other, "other", SMALL_S) for _ in range(5)))
+        await asyncio.gather(*(scene.submit(other, "other", SMALL_S) for _ in range(5)))
         assert any(one.done() for one in held_back), "who waits for itself made no room"
         scene.turns.close()
         await asyncio.wait(held_back)
@@ -253,7 +253,7 @@ def test_closing_fails_the_reads_that_have_not_started() -> None:
         assert reads[0].exception() is None
         assert [type(one.exception()) for one in reads[1:]] == [ReadInterrupted] * 2
         scene.workers[0].close()
-        late = scene.ask(client, "late", SMALL_S)
+        late = scene.submit(client, "late", SMALL_S)
         await asyncio.wait([late])
         assert isinstance(late.exception(), ServerStopped)
 

@@ -316,12 +316,12 @@ def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
         answers = dict(zip((one.number for one in others), ([worn, busy], [busy, worn]), strict=True))
         fetch = victim.parts.repairer._fetch
 
-        async def asked(member_id: int, *fields: Any) -> Any:
+        async def failing_fetch(member_id: int, *fields: Any) -> Any:
             if answers[member_id]:
                 raise answers[member_id].pop(0)
             return await fetch(member_id, *fields)
 
-        victim.parts.repairer._fetch = asked  # type: ignore[method-assign]
+        victim.parts.repairer._fetch = failing_fetch  # type: ignore[method-assign]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: wait_until_repaired(victim) or victim.stopped_by, "another file")

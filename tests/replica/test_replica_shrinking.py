@@ -47,7 +47,7 @@ class ShrinkingScenario:
     def someone(self) -> SimReplica:
         return self.rng.choice([member for member in self.cluster.members if member.up])
 
-    async def insist(self, ask: Callable[[SimReplica], Awaitable[Any]]) -> Any:
+    async def insist(self, send_request: Callable[[SimReplica], Awaitable[Any]]) -> Any:
         """Retry an idempotent request on random members until it succeeds.
 
         Errors and timeouts from a member that has crashed meanwhile are ignored, as no client would
@@ -58,7 +58,7 @@ class ShrinkingScenario:
             life = member.lives
             try:
                 async with asyncio.timeout(PATIENCE_S):
-                    return await ask(member)
+                    return await send_request(member)
             except Exception as error:
                 lives = member.up and member.lives == life
                 if lives and not isinstance(error, DqliteError):

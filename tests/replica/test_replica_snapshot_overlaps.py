@@ -27,8 +27,8 @@ from tests.replica.test_replica_databases import create_database, write
 from tests.simulation.random_limits import TIGHT_LIMITS
 
 
-@pytest.mark.parametrize("asks_for", ["copy", "checkpoint", "stage"])
-def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Path, asks_for: str) -> None:
+@pytest.mark.parametrize("operation", ["copy", "checkpoint", "stage"])
+def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Path, operation: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         behind = others_than(cluster, leader)[0]
@@ -44,19 +44,19 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Pat
         await behind.start()
         slow_down(behind, "-writer", 0.5)
         work: Any
-        if asks_for == "copy":
+        if operation == "copy":
             work = behind.replica.databases.copy("app")
-        elif asks_for == "checkpoint":
+        elif operation == "checkpoint":
             work = behind.replica.checkpoint()
         else:
             behind.want_snapshot()  # as a leader's Raft core would
             work = asyncio.sleep(0)
-        asking = asyncio.ensure_future(outcome_of(work))
+        waiting_task = asyncio.ensure_future(outcome_of(work))
         await cluster.wait_for(lambda: behind.sink.is_installing, "the snapshot")
         assert not behind.has_replayed
         await cluster.wait_for(lambda: behind.snapshots_received, "its installation")
-        found = await asking
-        if asks_for == "copy":
+        found = await waiting_task
+        if operation == "copy":
             found.close()
         assert behind.stopped_by is None
         await assert_identical(cluster)

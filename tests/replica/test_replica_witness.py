@@ -136,9 +136,9 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(t
         await site.wait_for(lambda: witness.retention.has_match_indexes, "it has asked")
         await site.wait_for(lambda: leader.replica.status().witness_covers_servers is None, "it says so")
         assert witness.covers_servers is None
-        told = [event for event, _ in site.witness.log]
-        assert any("log position" in event for event in told)
-        assert "this witness has discarded entries that a server needs" not in told
+        events = [event for event, _ in site.witness.log]
+        assert any("log position" in event for event in events)
+        assert "this witness has discarded entries that a server needs" not in events
         await other.start()
         await site.wait_for(lambda: leader.replica.status().witness_covers_servers, "all is known")
 

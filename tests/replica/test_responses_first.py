@@ -24,17 +24,17 @@ class FakeCore:
 
     def __init__(self, unwritten: int, *writes: Message) -> None:
         self.log = SimpleNamespace(committed=1, applied=0, last=1 + unwritten, offset_in_progress=2)
-        self.asked = 0
+        self.ready_calls = 0
         self.writes = list(writes)
 
     def step(self, message: Message) -> None:
         """Ignore the message: the entry is already committed."""
 
     def has_ready(self) -> bool:
-        return bool(self.writes) or not self.asked
+        return bool(self.writes) or not self.ready_calls
 
     def ready(self, *, writes_first: bool) -> Ready:
-        self.asked += 1
+        self.ready_calls += 1
         messages = (self.writes.pop(0),) if self.writes else ()
         return Ready(None, None, (), (), None, (), messages, must_sync=False)
 
@@ -68,10 +68,10 @@ def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(unwri
         driver.process_outputs()
         assert not given
         for _ in range(turns):
-            assert not core.asked
+            assert not core.ready_calls
             await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert core.asked == 1
+        assert core.ready_calls == 1
 
     run_virtual(main)
 

@@ -178,14 +178,14 @@ def test_a_slow_call_is_logged_with_its_client_over_grpc_and_over_json(tmp_path:
         address, elsewhere = server.address.client, ("127.0.0.2", 0)
         with (
             LockClient(address) as client,
-            closing(HTTPConnection(address, timeout=10, source_address=elsewhere)) as asking,
+            closing(HTTPConnection(address, timeout=10, source_address=elsewhere)) as http_client,
         ):
             client.lock(b"held")
             with pytest.raises(RpcFailed):
                 client.lock(b"held", timeout_s=1.0)
             name = json.dumps({"name": b64encode(b"held").decode()})
-            asking.request("POST", "/v3/lock/lock", name, {"grpc-timeout": "1S"})
-            assert asking.getresponse().status == 504
+            http_client.request("POST", "/v3/lock/lock", name, {"grpc-timeout": "1S"})
+            assert http_client.getresponse().status == 504
         # Either the server's or the client's deadline may end the gRPC call first.
         for end in ("status=(DeadlineExceeded|Canceled) client=127.0.0.1", "status=DeadlineExceeded client=127.0.0.2"):
             line = rf"WARNING .* path=/v3lockpb.Lock/Lock taken_s=\d+\.\d+ {end}\n"
@@ -218,7 +218,7 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
         _secure(server)
         server.start()
 
-        def ask(certificate: Path, key: Path) -> int:
+        def fetch_member_id(certificate: Path, key: Path) -> int:
             credentials = grpc.ssl_channel_credentials(
                 authority.path.read_bytes(), key.read_bytes(), certificate.read_bytes()
             )
@@ -228,9 +228,9 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
             finally:
                 client.close()
 
-        assert ask(friend.certificate, friend.key)
+        assert fetch_member_id(friend.certificate, friend.key)
         with pytest.raises(RpcFailed):
-            ask(stranger.certificate, stranger.key)
+            fetch_member_id(stranger.certificate, stranger.key)
         eventually(lambda: b"is not allowed" in server.log(), "it is told")
 
 

@@ -109,6 +109,6 @@ def test_a_member_survives_a_change_of_its_host_name(tmp_path: Path) -> None:
             ]
             server.start(command=in_new_namespace(command, hosts=hosts, name=name))
             assert unreachable(server, "127.0.0.1") == ""
-            asked = [*server.command[:3], "member", "list", "--endpoints=127.0.0.1:2379"]
-            assert f"http://{name}:2379" in run(in_namespace_of(server.pid, asked)).stdout
+            list_command = [*server.command[:3], "member", "list", "--endpoints=127.0.0.1:2379"]
+            assert f"http://{name}:2379" in run(in_namespace_of(server.pid, list_command)).stdout
             server.terminate()

@@ -76,10 +76,10 @@ def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(cluster: Clus
     eventually(lambda: "as leader, 1 members" in manager.next()["STATUS"], "its role")
     assert manager.until("WATCHDOG")["WATCHDOG"] == "1"
 
-    asked_us = time.monotonic_ns() // 1000
+    requested_us = time.monotonic_ns() // 1000
     os.kill(server.pid, signal.SIGHUP)
     reloading = manager.until("RELOADING")
-    assert int(reloading["MONOTONIC_USEC"]) >= asked_us
+    assert int(reloading["MONOTONIC_USEC"]) >= requested_us
     assert manager.next()["READY"] == "1"
 
     assert server.terminate() == 0

@@ -61,9 +61,9 @@ def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(clust
     assert server.terminate(STOP_WITHIN_S) == 0
     assert b"signal=SIGTERM" in server.log()
     leaders = [line.partition(" raft ")[2] for line in server.log().decode().splitlines()]
-    told = [line for line in leaders if line]
-    assert told[0] == "term=1 leader=none"
-    assert len(told) == len({*told}) == 2, told
+    leader_changes = [line for line in leaders if line]
+    assert leader_changes[0] == "term=1 leader=none"
+    assert len(leader_changes) == len({*leader_changes}) == 2, leader_changes
     server.start()
     assert server.client.get(b"k") == b"v"
     server.kill()

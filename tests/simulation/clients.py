@@ -97,7 +97,8 @@ class KeyValueClients:
         """Check that a linearizable read is not older than any revision known at its start."""
         require(
             revision >= pending.floor,
-            f"stale: {pending.member.name} answered at {revision}, {pending.floor} was known at {pending.started_s:.4f}",
+            f"stale: {pending.member.name} answered at {revision}, "
+            f"{pending.floor} was known at {pending.started_s:.4f}",
         )
         self.floor = max(self.floor, revision)
 

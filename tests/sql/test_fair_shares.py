@@ -75,7 +75,7 @@ def test_users_get_equal_time_on_a_reader_whatever_their_connections(seed: int) 
             clients = [Client() for _ in range(rng.choice((1, 3, 50)))]
             with charged_to(Tenant(user, "app")):
                 for _ in range(round(2 / cost_s)):
-                    one.ask(rng.choice(clients), user, cost_s)
+                    one.submit(rng.choice(clients), user, cost_s)
         await asyncio.sleep(3)
         for user, cost_s in costs_s.items():  # an ideal scheduler gives each one second
             assert len(one.ended_s[user]) * cost_s == pytest.approx(1.0, abs=0.2)
@@ -88,10 +88,10 @@ def test_a_user_with_many_connections_leaves_a_reader_thread_free() -> None:
         one, clients = SchedulerHarness(threads=3), [Client() for _ in range(20)]
         with charged_to(Tenant("ann", "app")):
             for client in clients:
-                one.ask(client, "endless", 1000.0)
+                one.submit(client, "endless", 1000.0)
         await asyncio.sleep(1)
         with charged_to(Tenant("bob", "app")):
-            await one.ask(Client(), "short", 0.001)
+            await one.submit(Client(), "short", 0.001)
         assert "endless" not in one.ended_s
 
     run_virtual(scene)
@@ -103,9 +103,9 @@ def test_a_full_read_queue_refuses_the_user_with_the_most(monkeypatch: pytest.Mo
     async def scene() -> None:
         one, clients = SchedulerHarness(threads=1), [Client() for _ in range(11)]
         with charged_to(Tenant("ann", "app")):
-            flood = [one.ask(client, "flood", 1.0) for client in clients]
+            flood = [one.submit(client, "flood", 1.0) for client in clients]
         with charged_to(Tenant("bob", "app")):
-            await one.ask(Client(), "short", 0.001)
+            await one.submit(Client(), "short", 0.001)
         results = await asyncio.gather(*flood, return_exceptions=True)
         assert sum(isinstance(result, TooManyRequests) for result in results) == 1
 

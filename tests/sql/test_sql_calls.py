@@ -80,10 +80,10 @@ every_way = pytest.mark.parametrize("way", [execute, query, read, snapshot, tran
 
 @every_way
 def test_values_of_each_type_round_trip(client: SqlClient, way: Way) -> None:
-    ask = partial(way, client)
-    assert [plain(row) for row in ask(statement("SELECT ?, ?, ?, ?", VALUES))[1]] == [VALUES]
+    run_statement = partial(way, client)
+    assert [plain(row) for row in run_statement(statement("SELECT ?, ?, ?, ?", VALUES))[1]] == [VALUES]
     named = dict(zip("abcd", VALUES, strict=True))
-    assert [plain(row) for row in ask(statement("SELECT :a, :b, :c, :d", named))[1]] == [VALUES]
+    assert [plain(row) for row in run_statement(statement("SELECT :a, :b, :c, :d", named))[1]] == [VALUES]
 
 
 @every_way

@@ -132,11 +132,11 @@ def test_a_result_from_before_the_read_barrier_is_used_only_if_still_current(
         await cluster.wait_for(lambda: any(one.replica.is_leader for one in others), "another one leads")
         await execute(others[0], "INSERT INTO t VALUES (2)")
         counted = InlineQueryCounter(old, monkeypatch)
-        asked = asyncio.ensure_future(read(old))
+        reading = asyncio.ensure_future(read(old))
         await cluster.wait_for(lambda: counted.completed, "it has found the old state")
-        assert not asked.done()
+        assert not reading.done()
         cluster.network.heal()
-        assert rows(await asked) == [1, 2]
+        assert rows(await reading) == [1, 2]
 
     play_sql(tmp_path, scene)
 
@@ -166,18 +166,18 @@ def test_a_query_that_is_slow_on_a_thread_never_runs_inline(tmp_path: Path, monk
     play_sql(tmp_path, scene)
 
 
-@pytest.mark.parametrize("asked", ["length(hex(zeroblob(?)))", "length(?)"])
-def test_large_values_are_not_handled_inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str) -> None:
-    small, large = (1, 1_000_000) if "zeroblob" in asked else ("a", "a" * 1_000_000)
+@pytest.mark.parametrize("expression", ["length(hex(zeroblob(?)))", "length(?)"])
+def test_large_values_are_not_handled_inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expression: str) -> None:
+    small, large = (1, 1_000_000) if "zeroblob" in expression else ("a", "a" * 1_000_000)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(2):
-            await read(leader, statement=statement(f"SELECT {asked}", [small]))
+            await read(leader, statement=statement(f"SELECT {expression}", [small]))
         assert (counted.attempted, counted.completed) == (1, 1)
         for _ in range(2):
-            response = await read(leader, statement=statement(f"SELECT {asked}", [large]))
+            response = await read(leader, statement=statement(f"SELECT {expression}", [large]))
             assert rows(response)[0] >= 1_000_000
         assert (counted.attempted, counted.completed) == (2, 1)
 
@@ -221,13 +221,13 @@ def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
         assert rows(await read(old)) == [1]
         isolate(cluster, old)
         counted = InlineQueryCounter(old, monkeypatch)
-        asked = asyncio.ensure_future(read(old))
+        reading = asyncio.ensure_future(read(old))
         await cluster.wait_for(lambda: counted.completed, "it has found the rows")
-        assert not asked.done()
+        assert not reading.done()
         old.machine.auth._install(AuthState(enabled=True))  # as if the log entry had been applied
         cluster.network.heal()
         with pytest.raises(UserEmpty):
-            await asked
+            await reading
 
     play_sql(tmp_path, scene)
 

@@ -64,12 +64,12 @@ def test_a_request_is_interrupted_by_its_key_through_any_member(cluster: Cluster
 def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
     clients = [SqlClient(endpoint) for endpoint in cluster.endpoints]
     begin = pb.TransactRequest.Begin(database=NAME, idempotency_key="0:talk")
-    asked: Queue[pb.TransactRequest | None] = Queue()
-    answers = clients[0].transact(iter(asked.get, None))
-    asked.put(pb.TransactRequest(begin=begin))
+    requests: Queue[pb.TransactRequest | None] = Queue()
+    answers = clients[0].transact(iter(requests.get, None))
+    requests.put(pb.TransactRequest(begin=begin))
     assert next(answers).open
     for sql, goes_on in ((READS, True), ("SELECT 1", True), (ENDLESS, False)):
-        asked.put(pb.TransactRequest(execute=statement(sql)))
+        requests.put(pb.TransactRequest(execute=statement(sql)))
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(next, answers)
             if sql == "SELECT 1":
@@ -78,7 +78,7 @@ def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
                 continue
             answer = interrupted(clients, "0:talk", running)
         assert (answer.error.message, answer.open) == ("interrupted", goes_on)
-    asked.put(None)
+    requests.put(None)
     for client in clients:
         client.close()
 

@@ -22,8 +22,8 @@ def test_only_cpu_time_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     used_s = [7.0]
     clock = SimpleNamespace(thread_time=lambda: used_s[0], pthread_getcpuclockid=lambda _: 0)
     monkeypatch.setattr("dqlite_py.sql.limits.time", clock)
-    for asked_ms, limit_s in ((0, 5.0), (9000, 5.0), (2000, 2.0)):
-        work = CpuDeadline(asked_ms, 5.0)
+    for requested_ms, limit_s in ((0, 5.0), (9000, 5.0), (2000, 2.0)):
+        work = CpuDeadline(requested_ms, 5.0)
         work.start()
         used_s[0] += limit_s
         assert not work.is_expired()

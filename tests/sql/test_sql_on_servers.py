@@ -187,13 +187,13 @@ def test_a_disconnect_releases_the_clients_transaction(member: Cluster) -> None:
     staying.call("CreateDatabase", pb.CreateDatabaseRequest(name="shared"))
     staying.execute("shared", "CREATE TABLE t(a)")
     begin = pb.TransactRequest.Begin(database="shared")
-    asked: Queue[pb.TransactRequest] = Queue()
-    answers = leaving.transact(iter(asked.get, None))
+    requests: Queue[pb.TransactRequest] = Queue()
+    answers = leaving.transact(iter(requests.get, None))
     for request in (
         pb.TransactRequest(begin=begin),
         pb.TransactRequest(execute=pb.Statement(sql="INSERT INTO t VALUES(1)")),
     ):
-        asked.put(request)
+        requests.put(request)
         assert next(answers).open
     leaving.close()
     assert not staying.execute("shared", "INSERT INTO t VALUES(2)").HasField("error")
@@ -205,12 +205,12 @@ def test_a_disconnect_interrupts_the_clients_running_statement(member: Cluster) 
     (server,) = member.members
     staying, leaving = client_of(member, 0), client_of(member, 0)
     staying.call("CreateDatabase", pb.CreateDatabaseRequest(name="left"))
-    asked: Queue[pb.TransactRequest] = Queue()
-    answers = leaving.transact(iter(asked.get, None))
-    asked.put(pb.TransactRequest(begin=pb.TransactRequest.Begin(database="left")))
+    requests: Queue[pb.TransactRequest] = Queue()
+    answers = leaving.transact(iter(requests.get, None))
+    requests.put(pb.TransactRequest(begin=pb.TransactRequest.Begin(database="left")))
     assert next(answers).open
     before_s = scrape(server).value(CPU)
-    asked.put(pb.TransactRequest(execute=pb.Statement(sql=endless)))
+    requests.put(pb.TransactRequest(execute=pb.Statement(sql=endless)))
     eventually(lambda: scrape(server).value(CPU) > before_s + 0.5, "the statement runs")
     leaving.close()
     assert not staying.execute("left", "CREATE TABLE t(a)").HasField("error")
@@ -228,12 +228,12 @@ def test_permissions_on_the_key_of_a_database_control_access_to_it(member: Clust
 
     def may(database: str) -> tuple[bool, bool]:
         allowed = []
-        for ask in (
+        for send_request in (
             lambda: alice.query(database, "SELECT * FROM t"),
             lambda: alice.execute(database, "INSERT INTO t VALUES(1)"),
         ):
             try:
-                ask()
+                send_request()
                 allowed.append(True)
             except RpcFailed as refused:
                 assert refused.code == "PERMISSION_DENIED"

@@ -178,13 +178,13 @@ def test_reads_meet_their_consistency_level(tmp_path: Path) -> None:
         away, other = others_than(cluster, leader)
         assert (await query(away, COUNT))[0] == [0]
         isolate(cluster, away)
-        asked = asyncio.get_running_loop().time()
+        started_s = asyncio.get_running_loop().time()
         await execute(other, "INSERT INTO t(b) VALUES(1)")
         assert (await query(away, COUNT, consistency=pb.LOCAL))[0] == [0]
         fields = {"consistency": pb.BOUNDED, "max_staleness_ms": 60_000}
         assert (await query(away, COUNT, **fields))[0] == [0]
         await asyncio.sleep(2)
-        assert asyncio.get_running_loop().time() - asked < 60
+        assert asyncio.get_running_loop().time() - started_s < 60
         for fields in ({}, {"consistency": pb.BOUNDED, "max_staleness_ms": 1000}):
             with pytest.raises((RequestTimeout, NoLeader)):
                 await query(away, COUNT, **fields)

@@ -160,11 +160,11 @@ def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
         await cluster.wait_for(lambda: bool(hosted.speculation), "the row is here")
-        asked = asyncio.ensure_future(leader.sql.query(LOCAL, None))
+        querying = asyncio.ensure_future(leader.sql.query(LOCAL, None))
         await asyncio.sleep(0.05)
         assert hosted.speculation
-        assert not asked.done()
-        responses = await collect_responses(await asked)  # after the member has rolled the row back
+        assert not querying.done()
+        responses = await collect_responses(await querying)  # after the member has rolled the row back
         assert {count for _, count in rows_of(responses)} == {1}
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)

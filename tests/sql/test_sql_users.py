@@ -35,12 +35,12 @@ def test_a_write_only_user_sees_no_rows() -> None:
             for sql in SHOWS_ROWS:
                 refused = alice.execute(NAME, sql)
                 assert (refused.error.name, len(refused.results)) == ("SQLITE_AUTH", 0)
-            asked = [
+            requests = [
                 pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME)),
                 *(pb.TransactRequest(execute=statement(sql)) for sql in SHOWS_ROWS),
                 pb.TransactRequest(commit=pb.TransactRequest.Commit()),
             ]
-            answers = list(alice.transact(iter(asked)))
+            answers = list(alice.transact(iter(requests)))
             assert [one.error.name for one in answers] == ["", *["SQLITE_AUTH"] * 3, ""]
         with closing(SqlClient(endpoint, root)) as reader:
             rows = reader.execute(NAME, "SELECT count(*) FROM t").results[0].rows

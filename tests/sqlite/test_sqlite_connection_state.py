@@ -99,14 +99,14 @@ def test_counter_functions_return_the_clients_own_values(database: Database) -> 
 
 def test_a_trigger_sees_its_own_changes_from_its_first_run(database: Database) -> None:
     insert = "INSERT INTO parent SELECT max(id) + 1 FROM parent"
-    told = "UPDATE told SET n = 0; INSERT INTO told SELECT changes()"
+    trigger_body = "UPDATE told SET n = 0; INSERT INTO told SELECT changes()"
     attempt(database, insert, "CREATE TABLE told(n)", "INSERT INTO told VALUES(1), (2)")
-    attempt(database, f"CREATE TRIGGER tells AFTER INSERT ON parent BEGIN {told}; END")
+    attempt(database, f"CREATE TRIGGER tells AFTER INSERT ON parent BEGIN {trigger_body}; END")
     attempt(database, insert, state=ConnectionState(changes=9))
     assert attempt(database, "SELECT n FROM told")[0].rows == [(0,), (0,), (2,)]
 
 
-ASKING = """
+CHANGES_SCHEMA = """
     CREATE TABLE few(n); CREATE TABLE told(who, n); CREATE TABLE outer(n); CREATE TABLE inner(n);
     INSERT INTO few VALUES(1), (2), (3);
     CREATE VIEW asked AS SELECT changes() AS n;
@@ -126,19 +126,19 @@ def test_a_statement_and_its_triggers_each_see_their_own_changes(database: Datab
         "WITH RECURSIVE r(n) AS (VALUES(0) UNION ALL SELECT n + 1 FROM r)"
         f" INSERT INTO few SELECT 10 FROM r LIMIT {mine}"
     )
-    asks = "INSERT INTO outer SELECT changes() FROM few WHERE n < 3"
+    insert_changes = "INSERT INTO outer SELECT changes() FROM few WHERE n < 3"
     queries = "SELECT * FROM told", "SELECT n FROM outer", "SELECT changes(), total_changes()"
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as file:
-        file.executescript(ASKING)
+        file.executescript(CHANGES_SCHEMA)
         before = file.total_changes
-        for one in (many, asks, asks):
+        for one in (many, insert_changes, insert_changes):
             file.execute(one)
         expected = [file.execute(one).fetchall() for one in queries]
-    attempt(database, *sqltext.split_statements(ASKING))
+    attempt(database, *sqltext.split_statements(CHANGES_SCHEMA))
     first = attempt(database, many, state=ConnectionState(total_changes=before))[0]
     attempt(database, "INSERT INTO parent VALUES(20), (21), (22), (23)")  # another client
     state = ConnectionState(changes=first.changes, total_changes=before + first.total_changes)
-    found = attempt(database, asks, asks, *queries, state=state)
+    found = attempt(database, insert_changes, insert_changes, *queries, state=state)
     assert [one.rows for one in found[2:]] == expected
 
 
@@ -189,7 +189,7 @@ def test_other_pragmas_apply_only_to_the_client_that_set_them(database: Database
 )
 def test_pragmas_that_only_tune_are_accepted_without_effect(database: Database, sql: str, rows: list[object]) -> None:
     names = ("synchronous", "cache_size", "temp_store", "wal_autocheckpoint", "busy_timeout")
-    ask = [f"PRAGMA {name}" for name in names]
-    before = [one.rows for one in attempt(database, *ask)]
+    pragmas = [f"PRAGMA {name}" for name in names]
+    before = [one.rows for one in attempt(database, *pragmas)]
     assert attempt(database, sql)[0].rows == rows
-    assert [one.rows for one in attempt(database, *ask)] == before
+    assert [one.rows for one in attempt(database, *pragmas)] == before

@@ -55,7 +55,7 @@ def test_a_healthy_cluster_has_no_findings_and_an_hour_of_history_per_tile() -> 
 
 
 def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
-    def told(**counted: int) -> tuple[str, str]:
+    def slow_requests_tile(**counted: int) -> tuple[str, str]:
         """Return the tile's value and note, given each member's number of samples."""
         reports = {}
         for member_id, (name, count) in enumerate(counted.items(), 1):
@@ -67,10 +67,10 @@ def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
         ((value, note),) = [(one["value"], one["note"]) for one in figures if one["name"] == "Slow requests"]
         return value, note
 
-    assert told(n1=RETAINED_SAMPLES, n2=RETAINED_SAMPLES) == ("478", "in the last hour")
-    assert told(n1=RETAINED_SAMPLES, n2=21) == ("259", "in the last hour, or since the start of n2")
-    assert told(n1=21, n2=21) == ("40", "in the last 5 min")
-    assert told(n1=0) == told(n1=1) == ("-", "collecting samples")
+    assert slow_requests_tile(n1=RETAINED_SAMPLES, n2=RETAINED_SAMPLES) == ("478", "in the last hour")
+    assert slow_requests_tile(n1=RETAINED_SAMPLES, n2=21) == ("259", "in the last hour, or since the start of n2")
+    assert slow_requests_tile(n1=21, n2=21) == ("40", "in the last 5 min")
+    assert slow_requests_tile(n1=0) == slow_requests_tile(n1=1) == ("-", "collecting samples")
 
 
 def test_each_plot_ends_at_the_current_value() -> None:

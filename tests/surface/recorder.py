@@ -179,13 +179,13 @@ def _listen_to_gateway(recorder: Recorder) -> None:
 def _listen_to_pages(recorder: Recorder) -> None:
     answer: Any = rqlite_answer.BufferedResponse
     status: Any = pages
-    refuse, told = answer.send_refusal, status._json_or_error
+    refuse, json_or_error = answer.send_refusal, status._json_or_error
 
     async def refusing(self: Any, refused: GrpcError) -> None:
         recorder.record_status(refused.code, refused.text)
         await refuse(self, refused)
 
-    async def telling(work: Callable[[], Awaitable[Any]]) -> Any:
+    async def recording_json_or_error(work: Callable[[], Awaitable[Any]]) -> Any:
         async def noted() -> Any:
             try:
                 return await work()
@@ -193,6 +193,6 @@ def _listen_to_pages(recorder: Recorder) -> None:
                 recorder.record_status(refused.code, refused.text)
                 raise
 
-        return await told(noted)
+        return await json_or_error(noted)
 
-    answer.send_refusal, status._json_or_error = refusing, telling
+    answer.send_refusal, status._json_or_error = refusing, recording_json_or_error

@@ -54,5 +54,5 @@ def uncovered(seen: Recording, reasons: Exemptions) -> Iterator[str]:
 def stale_exemptions(seen: Recording, reasons: Exemptions) -> Iterable[str]:
     """Return the exemptions for fields and texts that were covered or no longer exist."""
     unset = [one for one in fields() if one not in seen.fields]
-    told = [text for text in texts_from_table() if seen.has_text(text, inside=False)]
-    return reasons.stale(unset, told)
+    seen_texts = [text for text in texts_from_table() if seen.has_text(text, inside=False)]
+    return reasons.stale(unset, seen_texts)

@@ -66,8 +66,8 @@ def test_servers_record_their_requests_and_responses(tmp_path: Path, monkeypatch
             for _ in range(3):  # the later calls take the fast path
                 caller.call(rpc.RangeRequest(key=b"k"))
             assert caller.outcome(rpc.PutRequest()) == EMPTY_KEY
-        asked = urllib.request.Request(f"http://{client}/v3/lease/grant", b'{"TTL":"60"}')
-        with urllib.request.urlopen(asked) as answer:
+        request = urllib.request.Request(f"http://{client}/v3/lease/grant", b'{"TTL":"60"}')
+        with urllib.request.urlopen(request) as answer:
             assert answer.status == 200
     inside.close()
     seen = read_recording(tmp_path / LOG_FILE)

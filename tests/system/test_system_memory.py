@@ -34,8 +34,8 @@ def test_a_live_block_does_not_retain_the_free_ones_below_it() -> None:
     if platform.libc_ver()[0] != "glibc":
         requires(unavailable("glibc", "other C libraries return freed memory by themselves"))
     command = [sys.executable, "-c", BLOCKS]
-    told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    by_itself, returned = map(float, told.split())
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    by_itself, returned = map(float, output.split())
     assert by_itself < 10
     assert returned > 40
 

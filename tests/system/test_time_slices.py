@@ -119,7 +119,7 @@ def test_a_job_that_stops_reporting_loses_its_slot() -> None:
 
 
 def test_the_event_loop_never_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[TimeSlicedJob] = []
-    monkeypatch.setattr(TimeSliceScheduler, "wait_for_slot", lambda _, job: asked.append(job))
+    waiting_jobs: list[TimeSlicedJob] = []
+    monkeypatch.setattr(TimeSliceScheduler, "wait_for_slot", lambda _, job: waiting_jobs.append(job))
     time_slices.wait_for_slice("a")
-    assert asked == []
+    assert waiting_jobs == []

@@ -92,13 +92,13 @@ def test_a_client_without_a_certificate_of_the_cluster_is_refused(
     client = EtcdClient(member.address.client, credentials(ca, pair))
     reason = b"no certificate" if who == "nobody" else b"verification failed"
 
-    def refused_and_told() -> bool:
+    def is_refused_and_logged() -> bool:
         with pytest.raises(RpcFailed) as refused:
             client.put(b"k", b"v")
         assert refused.value.code == "UNAVAILABLE"
         return reason in member.log()  # the log is limited to one such line per second
 
-    eventually(refused_and_told, f"{reason!r} in the log of {member.name}")
+    eventually(is_refused_and_logged, f"{reason!r} in the log of {member.name}")
     client.close()
 
 
@@ -243,8 +243,8 @@ def test_auto_tls_generates_a_certificate_for_a_single_server(ca: Authority, tmp
             assert path.stat().st_mode & 0o777 == 0o600
         port = lone.address.metrics_port
         trusting = ssl.create_default_context(cadata=bundle.decode())
-        with urllib.request.urlopen(f"https://127.0.0.1:{port}/cacerts", timeout=10, context=trusting) as told:
-            assert told.read() == bundle
+        with urllib.request.urlopen(f"https://127.0.0.1:{port}/cacerts", timeout=10, context=trusting) as response:
+            assert response.read() == bundle
 
 
 def test_a_unix_socket_is_an_endpoint(ca: Authority, tmp_path: Path) -> None:

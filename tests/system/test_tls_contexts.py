@@ -77,13 +77,13 @@ def test_a_client_without_a_good_certificate_is_refused(
         "stranger": Authority(tmp_path / "other", "other").issue("stranger"),
         "expired": ca.issue("expired", days=-0.5),
     }
-    told: list[str] = []
+    reasons: list[str] = []
 
-    class Told(HandshakeLimiter):
+    class RecordingLimiter(HandshakeLimiter):
         def record_failure(self, reason: str) -> None:
-            told.append(reason)
+            reasons.append(reason)
 
-    server = server_context(files(ca.issue("server"), ca), verify_clients=True, monitor=Told("client"))
+    server = server_context(files(ca.issue("server"), ca), verify_clients=True, monitor=RecordingLimiter("client"))
 
     async def main() -> None:
         async with echo_server(server) as port:
@@ -100,8 +100,8 @@ def test_a_client_without_a_good_certificate_is_refused(
             await echo_line(port, client_context(files(ca.issue("good"), ca)))
 
     run(main())
-    assert len(told) == 2
-    assert all(re.search(reason, one) for one in told), told
+    assert len(reasons) == 2
+    assert all(re.search(reason, one) for one in reasons), reasons
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
@@ -216,8 +216,8 @@ def test_plaintext_is_rejected_with_one_log_line(run, ca: Authority, caplog) -> 
 
     run(main())
     assert refusals.failure_count == 2
-    told = [one for one in caplog.records if one.msg == "TLS handshake refused"]
-    assert [(one.port, one.reason) for one in told] == [
+    records = [one for one in caplog.records if one.msg == "TLS handshake refused"]
+    assert [(one.port, one.reason) for one in records] == [
         ("client", "the remote side sent plain HTTP to a TLS port")
     ]  # at most one line a second
     assert not any(one.exc_info for one in caplog.records)

@@ -53,23 +53,23 @@ def test_a_certificate_is_logged_once_a_day_in_its_last_month(ca: Authority, lin
     pair = ca.issue("n1", days=31)
     now_s = time.time()
     dates = ExpiryMonitor(server(pair.certificate), lambda: now_s)
-    told = []
+    logged = []
     for hours in (0, 23, 25, 26, 48, 50, 24 * 31 + 1, 24 * 31 + 2):
         now_s = time.time() + hours * 3600
         dates.log_problems()
-        told.append(lines())
+        logged.append(lines())
     ended = "n1.crt n1: it has expired"
-    assert told == [
+    assert logged == [
         *([], [], ["n1.crt n1: it expires in 29 days"], []),
         *([], ["n1.crt n1: it expires in 28 days"], [ended], []),
     ]
 
 
 def test_a_short_lived_certificate_is_logged_in_its_last_third(ca: Authority, lines) -> None:
-    for days, told in ((5, []), (1.5, ["n1.crt n1: it expires within two days"])):
+    for days, expected in ((5, []), (1.5, ["n1.crt n1: it expires within two days"])):
         pair = ca.issue("n1", days=days, past_days=6 - days)
         ExpiryMonitor(server(pair.certificate)).log_problems()
-        assert lines() == told
+        assert lines() == expected
 
 
 def test_a_renewed_file_is_reread_and_a_missing_one_keeps_its_dates(ca: Authority, lines) -> None:
@@ -157,7 +157,7 @@ def test_own_certificates_are_renewed_while_the_server_runs(tmp_path: Path, monk
         read = [x509.load_pem_x509_certificate(one.read_bytes()) for one in files]
         return min((one.not_valid_after_utc - now_utc()).days for one in read)
 
-    def is_told() -> bool:
+    def is_bundle_updated() -> bool:
         return Path(datadir.ca_bundle_path).read_bytes() == files[0].read_bytes()
 
     async def main() -> None:
@@ -170,7 +170,7 @@ def test_own_certificates_are_renewed_while_the_server_runs(tmp_path: Path, monk
         async with asyncio.timeout(LIMIT_S):
             while days_left() < 300:
                 await asyncio.sleep(0.01)
-            while not is_told():
+            while not is_bundle_updated():
                 await asyncio.sleep(0.01)
         running.cancel()
 

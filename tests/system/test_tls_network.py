@@ -101,17 +101,17 @@ def test_members_talk_under_mutual_tls(run, ca: Authority) -> None:
 
 
 def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_path) -> None:
-    told: list[str] = []
+    reasons: list[str] = []
 
-    class Told(HandshakeLimiter):
+    class RecordingLimiter(HandshakeLimiter):
         def record_failure(self, reason: str) -> None:
-            told.append(reason)
+            reasons.append(reason)
 
     async def main() -> None:
         ports = free_ports()
         one, two = next(ports), next(ports)
         stranger = Authority(tmp_path / "other", "other").issue("n2")
-        tls = peer_tls(ca, ca.issue("n1"), refusals=Told("peer"))
+        tls = peer_tls(ca, ca.issue("n1"), refusals=RecordingLimiter("peer"))
         first, heard_first = member(1, one, TcpNetwork(tls))
         # It has the cluster's secret, and trusts the cluster's authority.
         theirs = NetworkTls(
@@ -129,7 +129,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
             # The TLS alert gives the second member the reason.
             alert = "does not trust the CA"
             await until(lambda: any(alert in why for _, why in heard_second.disconnected))
-            await until(lambda: told)
+            await until(lambda: reasons)
             assert not first.connected_peers()
             assert not second.connected_peers()
             assert not first.inbound_members()
@@ -137,7 +137,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         await until(lambda: asyncio.all_tasks() <= own_tasks)
 
     run(main())
-    assert any("verification failed" in one for one in told)
+    assert any("verification failed" in one for one in reasons)
 
 
 def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:

@@ -157,9 +157,9 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
 
 
 def test_failed_handshakes_are_logged_with_their_port(datadir: DataDir, ca: Authority) -> None:
-    told: list[str] = []
+    reported_ports: list[str] = []
     settings = config(datadir.path, **given_pair(ca), listen_client_urls=CLIENT_URL)
-    security = load_server_tls(settings, datadir, OsDisk(), told.append)
+    security = load_server_tls(settings, datadir, OsDisk(), reported_ports.append)
 
     async def main() -> None:
         async with echo_server(security.client_context) as port:
@@ -169,7 +169,7 @@ def test_failed_handshakes_are_logged_with_their_port(datadir: DataDir, ca: Auth
             writer.transport.abort()
 
     asyncio.run(main())
-    assert told == ["client"]
+    assert reported_ports == ["client"]
 
 
 def test_settings_without_effect_are_logged(datadir: DataDir, ca: Authority, caplog) -> None:

@@ -65,12 +65,12 @@ def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> 
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
         revision = etcd.client.revision()
         assert store.current_revision(session) == revision
-        for asked in (300, 350, revision - 2, revision):
+        for read_revision in (300, 350, revision - 2, revision):
             rows = store.select_range(
-                session, b"\0", store.OPEN_RANGE_END, store.first_row_id_after_revision(asked), with_value=True
+                session, b"\0", store.OPEN_RANGE_END, store.first_row_id_after_revision(read_revision), with_value=True
             )
-            expected = etcd.client.range(b"\0", b"\0", revision=asked).kvs
-            assert list(map(store.to_key_value, rows)) == list(expected), asked
+            expected = etcd.client.range(b"\0", b"\0", revision=read_revision).kvs
+            assert list(map(store.to_key_value, rows)) == list(expected), read_revision
         assert leases.load_leases(session) == [(LEASE, 600)]
         assert leases.keys_of_lease(session, LEASE) == [b"leased"]
         state = tables.load_state(session)

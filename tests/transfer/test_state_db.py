@@ -61,10 +61,10 @@ def as_etcd(rows: list[tuple]) -> list[tuple]:
 def test_every_revision_reads_as_it_would_from_kine(played, tmp_path, capsys) -> None:
     source = tmp_path / "state.db"
     assert main(["import", "kine", str(source), str(tmp_path / "out.zip")]) == 0
-    told = capsys.readouterr().out
-    assert f"{played.live_key_count()} keys" in told
-    assert f"revision {ROWS}" in told
-    assert f"compacted at {COMPACTED}" in told
+    output = capsys.readouterr().out
+    assert f"{played.live_key_count()} keys" in output
+    assert f"revision {ROWS}" in output
+    assert f"compacted at {COMPACTED}" in output
 
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
         assert store.current_revision(session) == ROWS

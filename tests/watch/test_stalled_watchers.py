@@ -145,10 +145,10 @@ def test_a_thousand_stalled_watchers_block_no_writer_and_use_bounded_memory() ->
             # A client that resumes reading misses no event.
             last = server.client.revision()
             for number, connection in enumerate(stalled[:READERS_AGAIN]):
-                told = connection.read_on(last)
+                responses = connection.read_on(last)
                 assert not connection.ended
                 start = first if number % 2 else first + HISTORY + 1
-                assert revisions_of(told) == list(range(start, last + 1))
+                assert revisions_of(responses) == list(range(start, last + 1))
             check_load(load, before_mb)
         finally:
             for connection in stalled:

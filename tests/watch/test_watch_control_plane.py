@@ -67,14 +67,14 @@ def test_a_progress_request_gets_a_response_under_constant_writes() -> None:
         writing = world.group.create_task(write_for_ever(world))
         for _ in range(10):
             await asyncio.sleep(0)
-        asked_at = world.store.revision
+        revision_at_request = world.store.revision
         client.request_progress()
         for _ in range(100):
             await asyncio.sleep(0)
         writing.cancel()
         progress = client.responses[1]
         assert progress.watch_id == -1
-        assert asked_at <= progress.header.revision <= asked_at + 20
+        assert revision_at_request <= progress.header.revision <= revision_at_request + 20
 
     watching(scenario)
 

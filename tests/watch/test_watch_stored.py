@@ -84,14 +84,14 @@ def test_bulk_encoded_events_equal_individually_encoded_ones(seed: int) -> None:
         for most_bytes in (1, 2_000, 1 << 20):
             first, events, found = 2, 0, []
             while first <= last:
-                told = read_bulk_event_chunk(session, history, interest, (first, last), most_bytes)
-                assert first < told.next_revision <= last + 1
-                message = rpc.WatchResponse.FromString(told.data)
-                assert len(message.events) == told.event_count
+                chunk = read_bulk_event_chunk(session, history, interest, (first, last), most_bytes)
+                assert first < chunk.next_revision <= last + 1
+                message = rpc.WatchResponse.FromString(chunk.data)
+                assert len(message.events) == chunk.event_count
                 revisions = {event.kv.mod_revision for event in message.events}
-                assert all(first <= one < told.next_revision for one in revisions)
-                first, events = told.next_revision, events + told.event_count
-                found.append(told.data)
+                assert all(first <= one < chunk.next_revision for one in revisions)
+                first, events = chunk.next_revision, events + chunk.event_count
+                found.append(chunk.data)
             assert (events, b"".join(found)) == (len(whole), b"".join(one.without_prev_kv for one in whole))
             assert len(found) == 1 or most_bytes < 1 << 20
 

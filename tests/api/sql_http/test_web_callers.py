@@ -75,7 +75,7 @@ def test_malformed_credentials_are_refused(site: SingleAuth, header_value: str) 
 
 
 @pytest.mark.parametrize(
-    ("origin", "host", "may_ask"),
+    ("origin", "host", "is_allowed"),
     [
         ("http://10.0.0.1:2379", "10.0.0.1:2379", True),
         ("http://[::1]:2379", "[::1]:2379", True),
@@ -91,11 +91,11 @@ def test_malformed_credentials_are_refused(site: SingleAuth, header_value: str) 
     ],
 )
 def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
-    site: SingleAuth, origin: str, host: str, may_ask: bool
+    site: SingleAuth, origin: str, host: str, is_allowed: bool
 ) -> None:
     callers = HttpAuthenticator(site.auth, ("*", "http://site.example"), ("db.example", "*"))
     web_request = request("/db/execute", method="POST", headers={"origin": origin, "host": host})
-    if may_ask:
+    if is_allowed:
         callers.reject_cross_origin(web_request)
         return
     setting = "--host-whitelist" if origin == f"http://{host}" else "--cors"
@@ -107,15 +107,15 @@ def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
 def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(site: SingleAuth, host: str) -> None:
     callers = HttpAuthenticator(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
 
-    def ask(host: str, **headers: str) -> None:
+    def check_request(host: str, **headers: str) -> None:
         header_value = {name.replace("_", "-"): value for name, value in headers.items()}
         web_request = request("/db/query", method="GET", headers={"host": host, **header_value})
         callers.reject_cross_origin(web_request)
 
     with pytest.raises(GrpcError, match="--host-whitelist"):
-        ask(host, accept_language="en")
-    ask(host)  # not a browser
-    ask(host, accept_language="*", sec_fetch_mode="cors")  # Node.js
-    ask(host, accept_language="en", sec_fetch_mode="cors", sec_fetch_site="same-origin")  # over TLS
+        check_request(host, accept_language="en")
+    check_request(host)  # not a browser
+    check_request(host, accept_language="*", sec_fetch_mode="cors")  # Node.js
+    check_request(host, accept_language="en", sec_fetch_mode="cors", sec_fetch_site="same-origin")  # over TLS
     for ours in ("db.example:2379", "10.0.0.1:2379", "[::1]:2379", "localhost", "site.example:81"):
-        ask(ours, accept_language="en")
+        check_request(ours, accept_language="en")

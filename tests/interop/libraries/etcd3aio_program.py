@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 from etcd3aio import Etcd3Client, EtcdError, prefix_range_end
 
-from tests.interop.libraries.orders import Orders, Seen, orders, tell
+from tests.interop.libraries.orders import Orders, Seen, orders, run_scenario
 
 MEANWHILE_S = 0.5
 SOON_S = 30.0
@@ -88,16 +88,16 @@ class Program:
         async with self.connect() as client:
             lease = (await client.lease.grant(ttl=60)).ID
             await client.kv.put("aio/l", "here", lease=lease)
-            told = await client.lease.time_to_live(lease, keys=True)
+            lease_info = await client.lease.time_to_live(lease, keys=True)
             renewals = client.lease.keep_alive(lease)
             refreshed = (await renewals.read()).TTL
             renewals.cancel()
             before = len((await client.kv.get("aio/l")).kvs)
             await client.lease.revoke(lease)
             return {
-                "keys": [key.decode() for key in told.keys],
+                "keys": [key.decode() for key in lease_info.keys],
                 "refreshed": refreshed,
-                "left": 50 < told.TTL <= 60,
+                "left": 50 < lease_info.TTL <= 60,
                 "before": before,
                 "after": len((await client.kv.get("aio/l")).kvs),
             }
@@ -145,7 +145,7 @@ def main() -> None:
     given = orders()
     program = Program(given)
     for name in given.scenarios:
-        tell(name, lambda name=name: asyncio.run(getattr(program, name)()))
+        run_scenario(name, lambda name=name: asyncio.run(getattr(program, name)()))
 
 
 if __name__ == "__main__":

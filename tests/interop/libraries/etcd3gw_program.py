@@ -7,7 +7,7 @@ from typing import Any
 import etcd3gw
 from etcd3gw.exceptions import Etcd3Exception
 
-from tests.interop.libraries.orders import Orders, Seen, orders, tell
+from tests.interop.libraries.orders import Orders, Seen, orders, run_scenario
 
 
 class Program:
@@ -127,7 +127,7 @@ def main() -> None:
     given = orders()
     program = Program(given)
     for name in given.scenarios:
-        tell(name, getattr(program, name))
+        run_scenario(name, getattr(program, name))
 
 
 if __name__ == "__main__":

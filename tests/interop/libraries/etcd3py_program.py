@@ -10,7 +10,7 @@ import etcd3
 from etcd3.errors import Etcd3Exception
 from etcd3.stateful.lock import EtcdLockAcquireTimeout
 
-from tests.interop.libraries.orders import Orders, Seen, orders, tell
+from tests.interop.libraries.orders import Orders, Seen, orders, run_scenario
 
 FIND_S = 20.0
 
@@ -96,14 +96,14 @@ class Program:
         lease = client.Lease(ttl=60)
         lease.grant()
         client.put("py/l", "here", lease=lease.ID)
-        told = lease.time_to_live(keys=True)
+        lease_info = lease.time_to_live(keys=True)
         renewed = lease.keepalive_once()
         before = len(client.range("py/l").kvs)
         lease.revoke()
         return {
-            "keys": [key.decode() for key in told.keys],
+            "keys": [key.decode() for key in lease_info.keys],
             "refreshed": int(renewed.TTL),
-            "left": 50 < told.TTL <= 60,
+            "left": 50 < lease_info.TTL <= 60,
             "before": before,
             "after": len(client.range("py/l").kvs or []),
         }
@@ -169,7 +169,7 @@ def main() -> None:
     given = orders()
     program = Program(given)
     for name in given.scenarios:
-        tell(name, getattr(program, name))
+        run_scenario(name, getattr(program, name))
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ def orders() -> Orders:
     )
 
 
-def tell(name: str, scenario: Callable[[], Seen]) -> None:
+def run_scenario(name: str, scenario: Callable[[], Seen]) -> None:
     """Run a scenario and print its result. An exception is printed as the result."""
     try:
         seen = scenario()

@@ -215,12 +215,12 @@ def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Loggin
     before = change_log.retained_position_range(writer.connection)
     machine = SqlMachine(0)
     # Older leaders write no entry metadata.
-    for note, begins_anew in ((b"3.51.0", False), (b"", True)):
+    for note, log_restarts in ((b"3.51.0", False), (b"", True)):
         machine.open(writer.connection, note)
         after = change_log.retained_position_range(writer.connection)
         assert before is not None
         assert after is not None
-        assert (after[0] - 1 > before[1]) is begins_anew
+        assert (after[0] - 1 > before[1]) is log_restarts
 
 
 def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer: LoggingWriter) -> None:
@@ -250,9 +250,9 @@ def test_rolled_back_changes_are_not_recorded(writer: LoggingWriter) -> None:
             writer.step(f"INSERT {clause} INTO t VALUES (?, ?), (?, ?)", [(5, 5, 6, 6), (7, 7, 8, 1)])
     writer.step("INSERT OR IGNORE INTO t VALUES (9, 1), (10, 10)")
     writer.commit()
-    told_rows = [tuple(one["new"].values()) for one in writer.changes()]
-    assert told_rows == writer.connection.execute("SELECT * FROM t").fetchall()
-    assert told_rows == [(1, 1), (2, 2), (5, 5), (6, 6), (10, 10)]
+    logged_rows = [tuple(one["new"].values()) for one in writer.changes()]
+    assert logged_rows == writer.connection.execute("SELECT * FROM t").fetchall()
+    assert logged_rows == [(1, 1), (2, 2), (5, 5), (6, 6), (10, 10)]
 
 
 def test_a_rolled_back_schema_change_is_not_recorded(writer: LoggingWriter) -> None:
@@ -267,8 +267,8 @@ def test_the_log_is_invisible_to_user_functions_and_schema_queries(writer: Loggi
     writer.request("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     writer.begin()
     writer.step("INSERT INTO t VALUES (70), (71)")
-    asked = "SELECT last_insert_rowid(), changes(), total_changes()"
-    assert writer.step(asked).rows == [(71, 2, 2)]
+    query = "SELECT last_insert_rowid(), changes(), total_changes()"
+    assert writer.step(query).rows == [(71, 2, 2)]
     assert writer.step("SELECT name FROM sqlite_master").rows == [("t",)]
     writer.commit()
 
@@ -381,6 +381,6 @@ def test_a_copy_built_from_the_feed_equals_the_tables(writer: LoggingWriter, see
             for changes in writer.transactions():
                 apply_changes(copy, changes)
             for table in ("owner", "thing", "plain", "doc"):
-                asked = f"SELECT * FROM {table} ORDER BY 1, 2"
-                found = writer.connection.execute(asked).fetchall()
-                assert copy.execute(asked).fetchall() == found, (table, texts)
+                query = f"SELECT * FROM {table} ORDER BY 1, 2"
+                found = writer.connection.execute(query).fetchall()
+                assert copy.execute(query).fetchall() == found, (table, texts)

@@ -85,12 +85,14 @@ def test_each_transaction_arrives_once_while_leaders_are_killed(cluster: Cluster
 
         working = [threads.submit(write, url, number) for number in range(WRITERS)]
         working.append(threads.submit(kill))
-        told: list[tuple[int, int]] = []
+        delivered: list[tuple[int, int]] = []
         positions = [feed.position]
-        while len(told) < WRITERS * WRITES:
+        while len(delivered) < WRITERS * WRITES:
             transaction = next(feed)
             apply_changes(copy, transaction.changes)
-            told += [tuple(change["new"].values()) for change in transaction.changes if change.get("table") == "done"]
+            delivered += [
+                tuple(change["new"].values()) for change in transaction.changes if change.get("table") == "done"
+            ]
             positions.append(transaction.position)
             if random_.random() < 0.1:  # like a program that restarts and connects elsewhere
                 feed.close()
@@ -103,10 +105,10 @@ def test_each_transaction_arrives_once_while_leaders_are_killed(cluster: Cluster
         feed.close()
         assert positions == sorted(set(positions))
         for writer in range(WRITERS):
-            assert [at for one, at in told if one == writer] == list(range(WRITES))
+            assert [at for one, at in delivered if one == writer] == list(range(WRITES))
         for table in ("done", "shared"):
-            asked = f"SELECT * FROM {table} ORDER BY 1, 2"
-            assert copy.execute(asked).fetchall() == connection.execute(asked).fetchall()
+            query = f"SELECT * FROM {table} ORDER BY 1, 2"
+            assert copy.execute(query).fetchall() == connection.execute(query).fetchall()
 
 
 def test_a_cancelled_wait_can_be_retried(url: str) -> None:
@@ -204,13 +206,13 @@ def test_any_program_reads_the_feed_over_http(cluster: Cluster, url: str) -> Non
             connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, x)")
             connection.execute("INSERT INTO t VALUES (1, x'00ff')")
             assert json.loads(next(feed))["changes"][0]["tables"] == ["t"]
-            told = json.loads(next(feed))
-        assert told["changes"] == [{"op": "insert", "table": "t", "new": {"id": 1, "x": "AP8="}}]
+            first_event = json.loads(next(feed))
+        assert first_event["changes"] == [{"op": "insert", "table": "t", "new": {"id": 1, "x": "AP8="}}]
         headers = {"accept": "text/event-stream", "last-event-id": start}
         with closing(lines(cluster.endpoints[2], query, **headers)) as events:
             found = [line for line in islice(events, 6) if line]
-        data = json.dumps(told, separators=(",", ":"))
-        assert found[2:] == [f"id: {told['position']}", f"data: {data}"]
+        data = json.dumps(first_event, separators=(",", ":"))
+        assert found[2:] == [f"id: {first_event['position']}", f"data: {data}"]
         with pytest.raises(HTTPError, match="400"):
             next(lines(cluster.endpoints[0], f"{query}&since=nonsense"))
 
