@@ -48,7 +48,7 @@ NO_DECIMALS = "SQLite's numbers are binary; SQLAlchemy makes decimals of them"
 NO_COMMENTS = "SQLite keeps no comments on tables"
 AS_TEXT = "SQLite keeps dates and times as text, SQLAlchemy's without a time zone"
 NEEDS_PYTHON_FUNCTION = "with sqlite3 it is a function in Python, which a server can not call"
-NOT_REFLECTED = "SQLAlchemy's SQLite dialect does not tell it"
+NOT_REFLECTED = "SQLAlchemy's SQLite dialect does not reflect it"
 
 UNSUPPORTED = {
     "array_type": NO_TYPE,
@@ -56,7 +56,7 @@ UNSUPPORTED = {
     "column_collation_reflection": NOT_REFLECTED,
     "comment_reflection": NO_COMMENTS,
     "comment_reflection_full_unicode": NO_COMMENTS,
-    "computed_columns_default_persisted": "SQLite computes a column when it is read, unless told",
+    "computed_columns_default_persisted": "SQLite computes a column when it is read, unless it is STORED",
     "constraint_comment_reflection": NO_COMMENTS,
     "create_or_replace_view": NO_SYNTAX,
     "cross_schema_fk_reflection": NO_SCHEMAS,

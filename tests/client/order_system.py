@@ -33,7 +33,7 @@ CREATE VIRTUAL TABLE catalogue USING fts5(name, facts);
 CREATE TRIGGER listed AFTER INSERT ON product BEGIN
     INSERT INTO catalogue (rowid, name, facts) VALUES (new.id, new.name, new.facts);
 END;
-CREATE TRIGGER listed_anew AFTER UPDATE OF facts ON product BEGIN
+CREATE TRIGGER relisted AFTER UPDATE OF facts ON product BEGIN
     UPDATE catalogue SET facts = new.facts WHERE rowid = new.id;
 END;
 CREATE TRIGGER taken AFTER INSERT ON line BEGIN

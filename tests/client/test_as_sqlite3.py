@@ -283,7 +283,7 @@ def test_isolation_level_none_commits_each_statement(driver: Driver) -> None:
 
 def test_the_isolation_level_can_be_changed(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        not_applicable("what may ask a server can not be set")
+        not_applicable("a property that may need a request to the server cannot be set")
     for level in ("DEFERRED", "IMMEDIATE", None, "EXCLUSIVE", ""):
         connection.isolation_level = level
         connection.execute("INSERT INTO parent(name) VALUES('bob')")

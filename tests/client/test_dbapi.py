@@ -72,7 +72,7 @@ def test_description_is_set_only_for_statements_that_return_rows(connection: Any
 
 def test_declared_types_equal_the_type_objects(driver: Driver) -> None:
     if driver.kind == "sqlite3":
-        not_applicable("sqlite3 tells no types")
+        not_applicable("sqlite3 reports no column types")
     connection = driver.connect()
     connection.execute("CREATE TABLE t (a VARCHAR(9), b BLOB, c INT, d TIMESTAMP, e)")
     cursor = connection.execute("SELECT * FROM t")

@@ -17,16 +17,16 @@ CREATE TABLE item(id INTEGER PRIMARY KEY, n INT UNIQUE, name TEXT CHECK(length(n
 CREATE TABLE part(id INTEGER PRIMARY KEY AUTOINCREMENT,
     item INT REFERENCES item ON DELETE CASCADE ON UPDATE CASCADE DEFERRABLE INITIALLY DEFERRED);
 CREATE TABLE stock(name TEXT PRIMARY KEY, n INT) WITHOUT ROWID;
-CREATE TABLE told(what, changes);
+CREATE TABLE observed(what, changes);
 CREATE VIEW known AS SELECT item.id, n, count(part.id) FROM item LEFT JOIN part ON item = item.id
     GROUP BY item.id;
 CREATE TRIGGER parts AFTER INSERT ON item WHEN new.n % 3 = 0 BEGIN
     INSERT INTO part(item) VALUES(new.id), (new.id);
-    INSERT INTO told VALUES('parts', changes());
+    INSERT INTO observed VALUES('parts', changes());
 END;
 CREATE TRIGGER counts AFTER UPDATE OF n ON item BEGIN
     UPDATE stock SET n = n + 1;
-    INSERT INTO told VALUES('counts', changes());
+    INSERT INTO observed VALUES('counts', changes());
 END;
 CREATE TRIGGER stays BEFORE DELETE ON item WHEN old.n = 7 BEGIN SELECT RAISE(IGNORE); END;
 CREATE TRIGGER unlucky BEFORE INSERT ON stock WHEN new.n = 13 BEGIN SELECT RAISE(ABORT, 'no'); END;
@@ -42,7 +42,7 @@ STATEMENTS = (
     "INSERT INTO part(item) VALUES({0})",
     "INSERT {or_} INTO stock VALUES({0}, {1} + {2})",
     "REPLACE INTO stock SELECT n, id FROM item",
-    "INSERT INTO told SELECT 'program', changes()",
+    "INSERT INTO observed SELECT 'program', changes()",
     "UPDATE {or_} item SET n = n + {0} WHERE id < {1}",
     "UPDATE item SET id = id + 100 WHERE id = {0}",
     "DELETE FROM item WHERE id = {0}",
@@ -50,7 +50,7 @@ STATEMENTS = (
     "DELETE FROM part WHERE item = {0} RETURNING *",
     "SELECT changes()",
     "SELECT * FROM known",
-    "SELECT * FROM told",
+    "SELECT * FROM observed",
     "SELECT * FROM part",
     "SELECT * FROM sqlite_sequence",
     "SAVEPOINT one",

@@ -123,11 +123,11 @@ def test_an_oversized_result_with_python_functions_raises_data_error(node: dqlit
 
 
 def test_a_view_shows_the_counters_of_the_querying_connection(connection: Any) -> None:
-    connection.execute("DROP VIEW IF EXISTS told")
-    connection.execute("CREATE VIEW told AS SELECT last_insert_rowid(), changes()")
+    connection.execute("DROP VIEW IF EXISTS counters")
+    connection.execute("CREATE VIEW counters AS SELECT last_insert_rowid(), changes()")
     connection.execute("INSERT INTO word(rowid, text) VALUES (70, 'x'), (71, 'y')")
     connection.commit()
-    assert connection.execute("SELECT * FROM told").fetchall() == [(71, 2)]
+    assert connection.execute("SELECT * FROM counters").fetchall() == [(71, 2)]
 
 
 def test_a_function_that_raises_fails_only_its_query(connection: Any) -> None:

@@ -31,7 +31,7 @@ class Echo:
     def _answer(self, request: bytes, _call: CallContext) -> bytes | Promise[bytes] | None:
         self.at_once.append(request)
         if request == b"bad":
-            raise GrpcError(Code.INVALID_ARGUMENT, "never told")
+            raise GrpcError(Code.INVALID_ARGUMENT, "never reported")
         if request == b"later":
             self.answers.append(Promise())
             return self.answers[-1]

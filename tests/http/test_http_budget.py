@@ -91,7 +91,7 @@ def test_the_oldest_incomplete_request_is_evicted(first: h2.Fields, second: h2.F
         assert site.read == ([] if second is CALL else [len(MESSAGE)])
         frames, _ = h2.parse(bytes(idle.sent))
         ended = [one for one in frames if one.stream_id == 1 and one.flags & h2.END_STREAM]
-        assert ended, "who gave way was not told"
+        assert ended, "the evicted stream was not ended"
         assert site.budget.available_bytes == SIZE_BYTES
 
     asyncio.run(scene())

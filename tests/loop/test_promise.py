@@ -15,12 +15,12 @@ def test_the_callback_is_synchronous_and_steps_run_when_the_result_is_read() -> 
     answer: Promise[int] = Promise()
     done = answer.then(lambda value: order.append("first") or value + 1)
     done = done.then(lambda value: order.append("second") or value * 10)
-    answer.add_done_callback(lambda one: order.append("told"))
+    answer.add_done_callback(lambda one: order.append("callback"))
     answer.set_result(1)
     order.append("given")
     assert done.result() == 20
     assert done.result() == 20
-    assert order == ["told", "given", "first", "second"]
+    assert order == ["callback", "given", "first", "second"]
 
 
 def test_the_callback_of_a_resolved_promise_is_called_at_once() -> None:

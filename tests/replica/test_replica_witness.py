@@ -95,7 +95,9 @@ def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_ser
     async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"before")
-        await site.wait_for(lambda: site.witness.witness.retention.min_match_index(), "it has asked")
+        await site.wait_for(
+            lambda: site.witness.witness.retention.min_match_index(), "the witness has the match indexes"
+        )
         await other.crash()
         for _ in range(6):
             await put_many(leader, "k", 30, size_bytes=1500)
@@ -133,7 +135,7 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(t
         await site.witness.start()
         await put(leader, b"k")
         witness = site.witness.witness
-        await site.wait_for(lambda: witness.retention.has_match_indexes, "it has asked")
+        await site.wait_for(lambda: witness.retention.has_match_indexes, "the witness has the match indexes")
         await site.wait_for(lambda: leader.replica.status().witness_covers_servers is None, "it says so")
         assert witness.covers_servers is None
         events = [event for event, _ in site.witness.log]

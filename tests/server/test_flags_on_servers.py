@@ -231,7 +231,7 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
         assert fetch_member_id(friend.certificate, friend.key)
         with pytest.raises(RpcFailed):
             fetch_member_id(stranger.certificate, stranger.key)
-        eventually(lambda: b"is not allowed" in server.log(), "it is told")
+        eventually(lambda: b"is not allowed" in server.log(), "the refusal is logged")
 
 
 def _secure(server: ServerProcess) -> None:

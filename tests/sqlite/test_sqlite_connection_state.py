@@ -99,25 +99,25 @@ def test_counter_functions_return_the_clients_own_values(database: Database) -> 
 
 def test_a_trigger_sees_its_own_changes_from_its_first_run(database: Database) -> None:
     insert = "INSERT INTO parent SELECT max(id) + 1 FROM parent"
-    trigger_body = "UPDATE told SET n = 0; INSERT INTO told SELECT changes()"
-    attempt(database, insert, "CREATE TABLE told(n)", "INSERT INTO told VALUES(1), (2)")
-    attempt(database, f"CREATE TRIGGER tells AFTER INSERT ON parent BEGIN {trigger_body}; END")
+    trigger_body = "UPDATE observed SET n = 0; INSERT INTO observed SELECT changes()"
+    attempt(database, insert, "CREATE TABLE observed(n)", "INSERT INTO observed VALUES(1), (2)")
+    attempt(database, f"CREATE TRIGGER observes AFTER INSERT ON parent BEGIN {trigger_body}; END")
     attempt(database, insert, state=ConnectionState(changes=9))
-    assert attempt(database, "SELECT n FROM told")[0].rows == [(0,), (0,), (2,)]
+    assert attempt(database, "SELECT n FROM observed")[0].rows == [(0,), (0,), (2,)]
 
 
 CHANGES_SCHEMA = """
-    CREATE TABLE few(n); CREATE TABLE told(who, n); CREATE TABLE outer(n); CREATE TABLE inner(n);
+    CREATE TABLE few(n); CREATE TABLE observed(who, n); CREATE TABLE outer(n); CREATE TABLE inner(n);
     INSERT INTO few VALUES(1), (2), (3);
-    CREATE VIEW asked AS SELECT changes() AS n;
-    CREATE TRIGGER tells AFTER INSERT ON outer BEGIN
-        INSERT INTO told VALUES('first', changes());
-        UPDATE few SET n = n WHERE n < 3; INSERT INTO told VALUES('then', changes());
+    CREATE VIEW change_count AS SELECT changes() AS n;
+    CREATE TRIGGER observes AFTER INSERT ON outer BEGIN
+        INSERT INTO observed VALUES('first', changes());
+        UPDATE few SET n = n WHERE n < 3; INSERT INTO observed VALUES('then', changes());
         UPDATE few SET n = n; INSERT INTO inner VALUES(changes());
-        INSERT INTO told VALUES('after the inner one', changes()); END;
-    CREATE TRIGGER tells_too AFTER INSERT ON inner BEGIN
-        INSERT INTO told VALUES('inner', changes());
-        DELETE FROM few WHERE n = 9; INSERT INTO told SELECT 'by a view', n FROM asked; END"""
+        INSERT INTO observed VALUES('after the inner one', changes()); END;
+    CREATE TRIGGER observes_inner AFTER INSERT ON inner BEGIN
+        INSERT INTO observed VALUES('inner', changes());
+        DELETE FROM few WHERE n = 9; INSERT INTO observed SELECT 'by a view', n FROM change_count; END"""
 
 
 @pytest.mark.parametrize("mine", [0, 3, 7, 5000])
@@ -127,7 +127,7 @@ def test_a_statement_and_its_triggers_each_see_their_own_changes(database: Datab
         f" INSERT INTO few SELECT 10 FROM r LIMIT {mine}"
     )
     insert_changes = "INSERT INTO outer SELECT changes() FROM few WHERE n < 3"
-    queries = "SELECT * FROM told", "SELECT n FROM outer", "SELECT changes(), total_changes()"
+    queries = "SELECT * FROM observed", "SELECT n FROM outer", "SELECT changes(), total_changes()"
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as file:
         file.executescript(CHANGES_SCHEMA)
         before = file.total_changes

@@ -178,10 +178,10 @@ def test_only_reads_older_than_an_age_are_interrupted(tmp_path: Path) -> None:
             counts.append(database.interrupt_readers(older_than_s=2.5))
             return 0
 
-        session.create_scalar_function("ask", tick)
+        session.create_scalar_function("tick", tick)
         session.execute(
             "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) "
-            "SELECT count(*) FROM n WHERE x % 1000 = 0 AND ask()"
+            "SELECT count(*) FROM n WHERE x % 1000 = 0 AND tick()"
         ).fetchall()
 
     with pytest.raises(ReadInterrupted):

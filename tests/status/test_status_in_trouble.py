@@ -34,7 +34,7 @@ def test_the_page_names_dead_members_and_explains_a_lost_quorum() -> None:
         assert "dqlite-py member remove" in findings(second)
         second.pause()
         try:
-            eventually(lambda: findings(first).startswith("No leader"), "the lost majority is told")
+            eventually(lambda: findings(first).startswith("No leader"), "the lost majority is reported")
             assert "1 of 3 voters" in findings(first)
             assert "member remove" not in findings(first)
             assert "--cluster-reset" not in findings(first)

@@ -185,8 +185,8 @@ def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None
             ("status-phone", False, {"width": 390, "dark": True}),
         ):
             posed = json.dumps(json.dumps(cluster_overview(trouble=trouble)))
-            instead = f"path === '/status/now' ? Promise.resolve(new Response({posed})) : ask(path)"
-            script = f"const ask = window.fetch; window.fetch = (path) => {instead}"
+            instead = f"path === '/status/now' ? Promise.resolve(new Response({posed})) : realFetch(path)"
+            script = f"const realFetch = window.fetch; window.fetch = (path) => {instead}"
             added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
             browser.set_viewport(**look)
             browser.visit(url)

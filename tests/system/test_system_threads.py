@@ -77,10 +77,10 @@ def test_a_callback_arrives_before_the_result_of_the_job_that_scheduled_it() -> 
         events: list[str] = []
 
         def job() -> None:
-            workers.call_on_loop(lambda: events.append("told"))
+            workers.call_on_loop(lambda: events.append("callback"))
 
         await worker.run(job)
-        assert events == ["told"]
+        assert events == ["callback"]
 
     with_workers(test)
 

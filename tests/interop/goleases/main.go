@@ -66,7 +66,7 @@ func (w *waits) run(ctx context.Context, client *clientv3.Client) {
 	}
 }
 
-// taken returns the median, the 99th percentile and the longest since it was last asked.
+// taken returns the median, the 99th percentile and the longest since the previous call.
 func (w *waits) taken() (int, []float64) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()

@@ -159,7 +159,7 @@ func (p *program) lease(ctx context.Context) seen {
 	check(err)
 	_, err = p.client.Put(ctx, "go/l", "here", clientv3.WithLease(lease.ID))
 	check(err)
-	told, err := p.client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
+	info, err := p.client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	check(err)
 	refreshed, err := p.client.KeepAliveOnce(ctx, lease.ID)
 	check(err)
@@ -167,11 +167,11 @@ func (p *program) lease(ctx context.Context) seen {
 	_, err = p.client.Revoke(ctx, lease.ID)
 	check(err)
 	keys := []string{}
-	for _, key := range told.Keys {
+	for _, key := range info.Keys {
 		keys = append(keys, string(key))
 	}
 	return seen{
-		"keys": keys, "refreshed": refreshed.TTL, "left": told.TTL > 50 && told.TTL <= 60,
+		"keys": keys, "refreshed": refreshed.TTL, "left": info.TTL > 50 && info.TTL <= 60,
 		"before": before, "after": p.count(ctx, "go/l"),
 	}
 }
@@ -201,13 +201,13 @@ func (p *program) election(ctx context.Context) seen {
 	defer two.Close()
 	first, second := concurrency.NewElection(one, "go-office"), concurrency.NewElection(two, "go-office")
 	check(first.Campaign(ctx, "one"))
-	told := second.Observe(ctx)
-	before := string((<-told).Kvs[0].Value)
+	leaders := second.Observe(ctx)
+	before := string((<-leaders).Kvs[0].Value)
 	elected := make(chan error)
 	go func() { elected <- second.Campaign(ctx, "two") }()
 	check(first.Resign(ctx))
 	check(<-elected)
-	after := string((<-told).Kvs[0].Value)
+	after := string((<-leaders).Kvs[0].Value)
 	check(second.Resign(ctx))
 	return seen{"before": before, "after": after}
 }

@@ -1,4 +1,4 @@
-// What a k3s server asks of an external datastore beside kube-apiserver's calls, by k3s's own client.
+// The calls that a k3s server makes to an external datastore besides kube-apiserver's, using k3s's own client.
 //
 // A new cluster's certificates lie in one key, which the first server locks, fills and reads back;
 // the others wait for it and read it. Then the key is written again and again until standard input

@@ -53,7 +53,7 @@ async function large() {
   const read = (await client.get('large/1').buffer()).length;
   const putAtLimit = await refusal(
     client.put('large').value(Buffer.alloc(orders.messageLimitBytes - 100)));
-  // The package stops asking a host that answered so; another client is another breaker.
+  // After this error the circuit breaker of the package blocks the host. A new client has its own breaker.
   const other = connect();
   const over = await refusal(other.put('large').value(Buffer.alloc(orders.messageLimitBytes)));
   other.close();

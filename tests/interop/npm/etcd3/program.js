@@ -78,14 +78,14 @@ async function lease(client) {
   const granted = client.lease(60, { autoKeepAlive: false });
   const id = await granted.grant();
   await granted.put('npm/l').value('here');
-  const told = await client.leaseClient.leaseTimeToLive({ ID: id, keys: true });
+  const info = await client.leaseClient.leaseTimeToLive({ ID: id, keys: true });
   await granted.keepaliveOnce();
   const before = (await client.get('npm/l').exec()).kvs.length;
   await granted.revoke();
   return {
-    keys: told.keys.map(String),
-    refreshed: Number(told.grantedTTL),
-    left: Number(told.TTL) > 50 && Number(told.TTL) <= 60,
+    keys: info.keys.map(String),
+    refreshed: Number(info.grantedTTL),
+    left: Number(info.TTL) > 50 && Number(info.TTL) <= 60,
     before,
     after: (await client.get('npm/l').exec()).kvs.length,
   };
