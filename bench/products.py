@@ -39,7 +39,7 @@ def build_etcd(version: EtcdVersion) -> None:
 
 
 class NewerEtcd(Etcd):
-    """The newer etcd version, built from its Go module into the tests' cache."""
+    """The newer etcd version, built from its Go module into the harness's cache."""
 
     name = "etcd-newer"
 
@@ -59,9 +59,7 @@ class DqliteOnOtherPython(Dqlite):
         self.python = str(python.absolute())
         self.version = version_of(self.python)
         self.name = f"dqlite-{self.version}"
-
-    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
-        return [self.python, *super().command(own, everyone, options, secret)[1:]]
+        self.program = (self.python, "-m", "dqlite_py")
 
 
 def version_of(python: str) -> str:

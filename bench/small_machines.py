@@ -16,7 +16,8 @@ from bench.failures import CannotMeasure, Violation
 from bench.kubernetes_cluster import LoadGenerator, generator_program, load_generator, tls_cluster
 from bench.measure import rss_mb
 from bench.report import PEERS, Result
-from bench.throttling import CFS_PERIOD_US, cpu_limit_launcher, slow_sync_launcher
+from bench.throttling import cpu_limit_launcher, slow_sync_launcher
+from harness.cgroups import CFS_PERIOD_US
 from harness.ledger import ResourceLedger
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Product

@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,7 +21,7 @@ import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness import REPOSITORY, starter
-from harness.etcd_client import EtcdClient, RpcFailed
+from harness.etcd_client import EtcdClient, Login, RpcFailed
 from harness.ports import free_ports
 from harness.products import READY_TEXT, TOKEN, Address, Dqlite, Options, Product
 from harness.proxy import PeerProxy
@@ -30,6 +31,7 @@ T = TypeVar("T")
 POLL_S = 0.02
 START_TIMEOUT_S = 120.0  # a start takes a second, or a minute on a loaded machine
 STOP_TIMEOUT_S = 10.0
+LOG_TAIL_BYTES = 3000
 
 
 class WaitTimeout(AssertionError):
@@ -54,17 +56,27 @@ def eventually(condition: Callable[[], T], what: str, timeout_s: float = 20.0, p
 
 
 class ServerProcess:
-    """One member's process: its command line, the running process, and the log of each start."""
+    """One member's process: its command line, the running process, and the log of each start.
+
+    Changes to ``command``, ``launcher`` and ``environment`` take effect at the next start.
+    """
+
+    ready_text = READY_TEXT
+    may_fork = True  # see harness.starter
 
     def __init__(self, address: Address, command: list[str]) -> None:
         self.address = address
         self.name = address.name
         self.command = command
+        self.launcher: Sequence[str] = ()  # a program that execs the rest of the command line
+        self.environment: dict[str, str] = {}  # added to that of this process
+        self.credentials: grpc.ChannelCredentials | None = None  # None without TLS
+        self.login: Login | None = None  # used by ``client`` if authentication is enabled
         self.process: subprocess.Popen[bytes] | starter.ForkedProcess | None = None
         self.started_s = 0.0
         self._starts = 0
         self._client: EtcdClient | None = None
-        self.credentials: grpc.ChannelCredentials | None = None  # None without TLS
+        self._client_lock = threading.Lock()
 
     @property
     def pid(self) -> int:
@@ -73,7 +85,13 @@ class ServerProcess:
 
     @property
     def running(self) -> bool:
+        """Whether the process is alive, even if it is paused."""
         return self.process is not None and self.process.poll() is None
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of the latest start, or None unless it has exited."""
+        return None if self.process is None else self.process.poll()
 
     @property
     def log_path(self) -> Path:
@@ -83,29 +101,46 @@ class ServerProcess:
     def log(self) -> bytes:
         return self.log_path.read_bytes()
 
+    def log_tail(self) -> str:
+        """Return the end of the latest log, or "" before the first start."""
+        return self.log()[-LOG_TAIL_BYTES:].decode(errors="replace") if self.log_path.exists() else ""
+
     @property
     def client(self) -> EtcdClient:
-        """A connection to this member, made on first use and kept over restarts."""
-        if self._client is None:
-            self._client = EtcdClient(self.address.client, self.credentials)
-        return self._client
+        """A connection to this member, made on first use and reused across restarts and threads."""
+        with self._client_lock:
+            if self._client is None:
+                self._client = self.connect(self.login)
+            return self._client
+
+    def connect(self, login: Login | None = None) -> EtcdClient:
+        """Return a new connection, which the caller closes."""
+        return EtcdClient(self.address.client, self.credentials, login)
+
+    def full_command(self, command: Sequence[str]) -> list[str]:
+        """Return ``command`` behind the launcher, in the member's network namespace."""
+        namespace = [] if self.address.namespace is None else ["ip", "netns", "exec", self.address.namespace]
+        return [*self.launcher, *namespace, *command]
 
     def start(self, *, wait: bool = True, command: list[str] | None = None) -> None:
         """Start the process. With ``wait``, return only after it has logged that it is ready."""
         assert not self.running, f"{self.name} runs already"
-        self.address.directory.mkdir(parents=True, exist_ok=True)
-        self._starts += 1
-        self.started_s = time.monotonic()
-        with self.log_path.open("wb") as log:
-            self.process = starter.start(command or self.command, log)
+        self._launch(command or self.command)
         if wait:
             self.wait_ready()
             if self._client is not None:
                 self._client.wait_connected()
 
+    def _launch(self, command: Sequence[str]) -> None:
+        self.address.directory.mkdir(parents=True, exist_ok=True)
+        self._starts += 1
+        self.started_s = time.monotonic()
+        with self.log_path.open("wb") as log:
+            self.process = starter.start(self.full_command(command), log, self.environment, may_fork=self.may_fork)
+
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> float:
         """Return the seconds from start to the ready line; raise if the process ends before."""
-        return self.wait_log(READY_TEXT, timeout_s) - self.started_s
+        return self.wait_log(self.ready_text, timeout_s) - self.started_s
 
     def wait_log(self, text: bytes, timeout_s: float = START_TIMEOUT_S) -> float:
         """Return the monotonic time at which ``text`` was first seen in the latest log."""
@@ -114,12 +149,10 @@ class ServerProcess:
             ended = not self.running
             if text in self.log():
                 return time.monotonic()
-            tail = self.log()[-3000:].decode(errors="replace")
             if ended:
-                code = None if self.process is None else self.process.returncode
-                raise WaitTimeout(f"{self.name} ended with {code} before {text!r}:\n{tail}")
+                raise WaitTimeout(f"{self.name} ended with {self.exit_code} before {text!r}:\n{self.log_tail()}")
             if time.monotonic() > deadline:
-                raise WaitTimeout(f"{self.name}: no {text!r} within {timeout_s} s:\n{tail}")
+                raise WaitTimeout(f"{self.name}: no {text!r} within {timeout_s} s:\n{self.log_tail()}")
             time.sleep(POLL_S / 4)
 
     def wait_exit(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
@@ -146,11 +179,12 @@ class ServerProcess:
         self.process.terminate()
         return self.process.wait(timeout_s)
 
-    def pause(self) -> None:
-        """Send SIGSTOP, and wait until the process has stopped."""
+    def pause(self, *, wait: bool = True) -> None:
+        """Send SIGSTOP. With ``wait``, return only after the process has stopped."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
-        eventually(lambda: _state(self.pid) == "T", f"{self.name} paused", 5.0)
+        if wait:
+            eventually(lambda: _state(self.pid) == "T", f"{self.name} paused", 5.0)
 
     def resume(self) -> None:
         """Send SIGCONT."""
@@ -173,9 +207,10 @@ class ServerProcess:
 
     def hang_up(self) -> None:
         """Close the client connection. The next use opens a new one."""
-        if self._client is not None:
-            self._client.close()
-            self._client = None
+        with self._client_lock:
+            if self._client is not None:
+                self._client.close()
+                self._client = None
 
     def close(self) -> None:
         """Kill the process if it runs and close the client connection."""

@@ -40,33 +40,33 @@ class ForkedProcess:
         self.args = args
         self.pid = pid
         self.returncode: int | None = None
-        self._told = exit_socket  # receives the exit code
+        self._exit_socket = exit_socket  # receives the exit code
         HELD_DESCRIPTORS.add(exit_socket.fileno())
-        self._looking = threading.Lock()  # a proxy polls from its own thread
+        self._polling = threading.Lock()  # a proxy polls from its own thread
 
     def poll(self) -> int | None:
         """Return the exit code, or None while the process runs."""
         # Otherwise another thread is waiting, so it still runs.
-        if self._looking.acquire(blocking=False):
+        if self._polling.acquire(blocking=False):
             try:
-                self._look(0)
+                self._receive_exit_code(0)
             finally:
-                self._looking.release()
+                self._polling.release()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
         """Return the exit code; raise TimeoutExpired."""
-        with self._looking:
-            self._look(timeout)
+        with self._polling:
+            self._receive_exit_code(timeout)
         if self.returncode is None:
             raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
         return self.returncode
 
-    def _look(self, timeout_s: float | None) -> None:
-        if self.returncode is None and select.select([self._told], [], [], timeout_s)[0]:
-            self.returncode = int(self._told.recv(16) or -signal.SIGKILL)
-            HELD_DESCRIPTORS.discard(self._told.fileno())
-            self._told.close()
+    def _receive_exit_code(self, timeout_s: float | None) -> None:
+        if self.returncode is None and select.select([self._exit_socket], [], [], timeout_s)[0]:
+            self.returncode = int(self._exit_socket.recv(16) or -signal.SIGKILL)
+            HELD_DESCRIPTORS.discard(self._exit_socket.fileno())
+            self._exit_socket.close()
 
     def send_signal(self, number: int) -> None:
         """Send a signal unless the process has exited."""
@@ -95,11 +95,11 @@ class ForkServer:
             )
         HELD_DESCRIPTORS.add(self._socket.fileno())
 
-    def start(self, command: Sequence[str], log: int) -> ForkedProcess:
+    def start(self, command: Sequence[str], log: int, environment: Mapping[str, str]) -> ForkedProcess:
         """Start a server whose output goes to the file ``log``."""
         exit_socket, theirs = socket.socketpair()
         with theirs:
-            request = json.dumps([command[len(PROGRAM) - 1 :], dict(os.environ)]).encode()
+            request = json.dumps([command[len(PROGRAM) - 1 :], environment]).encode()
             socket.send_fds(self._socket, [request], [log, theirs.fileno()])
         return ForkedProcess(command, int(self._socket.recv(16)), exit_socket)
 
@@ -110,11 +110,17 @@ class ForkServer:
         self._process.wait()
 
 
-def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | ForkedProcess:
-    """Start a process whose output goes to ``log``, by forking if possible."""
-    if not _may_fork(command, os.environ):
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY)
-    return _starter().start(command, log.fileno())
+def start(
+    command: Sequence[str], log: IO[bytes], variables: Mapping[str, str] | None = None, *, may_fork: bool = True
+) -> subprocess.Popen[bytes] | ForkedProcess:
+    """Start a process whose output goes to ``log``, by forking if possible.
+
+    ``variables`` are added to its environment.
+    """
+    environment = {**os.environ, **(variables or {})}
+    if may_fork and _can_fork(command, environment):
+        return _starter().start(command, log.fileno(), environment)
+    return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY, env=environment)
 
 
 FORK_SERVERS: Final[list[ForkServer]] = []  # one, once a test needs it
@@ -127,7 +133,7 @@ def _starter() -> ForkServer:
     return FORK_SERVERS[0]
 
 
-def _may_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
+def _can_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
     if environment.get("KIT_STARTS") != "forked" or list(command[: len(PROGRAM)]) != PROGRAM:
         return False
     return not any(one.startswith(FRESH_INTERPRETER_VARIABLES) for one in environment)
@@ -148,18 +154,18 @@ def _serve(requests: socket.socket) -> None:
             request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
             if not request:
                 return
-            log, asked = files
+            log, exit_descriptor = files
             pid = os.fork()
             if not pid:
                 for one in (requests, *(exit_socket for _, exit_socket in running.values())):
                     one.detach()
-                _become(*json.loads(request), log)
+                _run_server(*json.loads(request), log)
             os.close(log)
-            running[os.pidfd_open(pid)] = pid, socket.socket(fileno=asked)
+            running[os.pidfd_open(pid)] = pid, socket.socket(fileno=exit_descriptor)
             requests.send(str(pid).encode())
 
 
-def _become(arguments: list[str], environment: dict[str, str], log: int) -> NoReturn:
+def _run_server(arguments: list[str], environment: dict[str, str], log: int) -> NoReturn:
     """Run the server with this command line in the forked child."""
     os.environ.clear()
     os.environ.update(environment)
@@ -170,7 +176,7 @@ def _become(arguments: list[str], environment: dict[str, str], log: int) -> NoRe
 
 
 if __name__ == "__main__":
-    from dqlite_py.cli import server  # noqa: F401 - what all of them need
+    from dqlite_py.cli import server  # noqa: F401 - imported once for all servers
     from dqlite_py.cli.main import main
 
     with suppress(ImportError):

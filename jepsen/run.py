@@ -12,7 +12,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,7 +33,7 @@ from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.cluster import Cluster
 from jepsen.nodes.node_setup import NO_BACKUPS, WRITES_LOST, NemesisNeeds, NodeSetup, why_cannot_run
 from jepsen.nodes.process import NotReady
-from jepsen.nodes.products import Product, Settings, find_product
+from jepsen.nodes.products import SERVER_OPTIONS, SystemUnderTest, find_product
 from jepsen.report.page import write_report
 from jepsen.workloads import find_workload, under_tls
 from jepsen.workloads.session import Session
@@ -154,12 +154,11 @@ class Run:
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
         self._ledger.add("folders", str(members))
         equipment = self._plan_setup(kind.needs, server, network, members)
-        settings = Settings(
-            snapshot_count=kind.needs.snapshot_count or Settings().snapshot_count, extra=self._workload.flags
-        )
+        snapshot_count = kind.needs.snapshot_count or SERVER_OPTIONS.snapshot_count
+        settings = replace(SERVER_OPTIONS, snapshot_count=snapshot_count, extra=self._workload.flags)
         with (
             HistoryWriter(str(self.directory / "history.jsonl")) as history,
-            Cluster(server, network, self._ledger, members, settings=settings, prepare=equipment.prepare) as cluster,
+            Cluster(server, network, self._ledger, members, options=settings, prepare=equipment.prepare) as cluster,
         ):
             try:
                 cluster.start(kind.needs.members)
@@ -179,7 +178,7 @@ class Run:
             name = network.name
         return began | self._check_history(history, name, crashes, logs, began_s)
 
-    def _plan_setup(self, needs: NemesisNeeds, server: Product, network: Network, members: Path) -> NodeSetup:
+    def _plan_setup(self, needs: NemesisNeeds, server: SystemUnderTest, network: Network, members: Path) -> NodeSetup:
         """Return the setup that the members need. Raises CannotRun."""
         if self._workload.needs_sql and not server.serves_sql:
             network.close()
@@ -283,7 +282,7 @@ class Run:
     def _recover(self, cluster: Cluster) -> bool:
         for node in cluster.nodes:
             if not node.running:
-                node.start()
+                node.start(wait=False)
         try:
             cluster.wait_all_ready(RECOVERY_LIMIT_S)
         except NotReady as late:

@@ -97,7 +97,7 @@ class FlippedBits(Nemesis):
         return verdicts
 
     def _restart_or_replace(self, node: NodeProcess) -> str:
-        node.start()
+        node.start(wait=False)
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline and node.running:
             if node.is_serving():

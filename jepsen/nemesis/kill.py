@@ -24,7 +24,7 @@ class Kill(Nemesis):
     def stop(self) -> Any:
         down = [node for node in self.cluster.nodes if not node.running]
         for node in down:
-            node.start()
+            node.start(wait=False)
         return names(down)
 
 

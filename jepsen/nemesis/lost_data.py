@@ -36,13 +36,13 @@ class LostDisk(Nemesis):
         if self.cluster.leader() is None:
             # A lost disk cannot be told from a new one until there is a leader to ask.
             self.cluster.wait_leader(PEERS_TIMEOUT_S)
-        node.start()
+        node.start(wait=False)
         served = wait_serving_or_exited(node)
         if served:
             return "served without its data"  # the checkers detect any harm to clients
         try:
             self.cluster.expel(node.name)
-            node.start()
+            node.start(wait=False)
             if wait_serving_or_exited(node):
                 return "refused; removed; joined by the same line"
             return f"refused; removed; replaced by {self.cluster.replace_expelled(node).name}"
@@ -62,7 +62,7 @@ class OldCopy(Nemesis):
         shutil.rmtree(self._copy, ignore_errors=True)
         shutil.copytree(node.address.data_dir, self._copy)
         self._of = node.name
-        node.start()
+        node.start(wait=False)
         return node.name
 
     def stop(self) -> Any:
@@ -71,7 +71,7 @@ class OldCopy(Nemesis):
             if node.name == getattr(self, "_of", None) and self._copy.exists():
                 verdicts[node.name] = self._put_back(node)
             elif not node.running:
-                node.start()
+                node.start(wait=False)
         return verdicts
 
     def _put_back(self, node: NodeProcess) -> str:
@@ -81,7 +81,7 @@ class OldCopy(Nemesis):
         node.erase_data()
         shutil.copytree(self._copy, node.address.data_dir, dirs_exist_ok=True)
         shutil.rmtree(self._copy)
-        node.start()
+        node.start(wait=False)
         if wait_serving_or_exited(node):
             return "went on"
         try:

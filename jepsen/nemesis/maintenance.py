@@ -34,7 +34,7 @@ class AddressChange(Nemesis):
         for node in down:
             if len(down) == len(nodes):
                 node.address_flags = (*node.address_flags, cluster_flag)
-            node.start()
+            node.start(wait=False)
         return names(down)
 
 
@@ -55,7 +55,7 @@ class RollingUpgrade(Nemesis):
     def stop(self) -> Any:
         down = [node for node in self.cluster.nodes if not node.running]
         for node in down:
-            node.start()
+            node.start(wait=False)
         return names(down)
 
 

@@ -17,7 +17,7 @@ from jepsen.nemesis.kill import Kill
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.backups import DIRECTORY, Backups, CommandFailed
 from jepsen.nodes.node_setup import NemesisNeeds
-from jepsen.nodes.process import READY_TIMEOUT_S, NodeProcess, NotReady
+from jepsen.nodes.process import SERVING_TIMEOUT_S, NodeProcess, NotReady
 from jepsen.snapshot_content import read_elements
 
 ABANDONED_S = 10.0  # so that the abandoned history passes the indexes at which its successor is saved
@@ -115,14 +115,14 @@ class OldCopies(Nemesis):
         rows = [self._save(number) for number in range(SNAPSHOTS_OF_SUCCESSOR)]
         for row in rows:
             self.record(FORKED, {"cluster": row["cluster"], "index": row["index"], "abandoned": abandoned})
-        self._reset.start()
+        self._reset.start(wait=False)
         self._reset.stop()
         return [row["index"] for row in rows]
 
     def _start_all(self) -> None:
         for node in self.cluster.nodes:
-            node.start()
-        self.cluster.wait_all_ready(READY_TIMEOUT_S)
+            node.start(wait=False)
+        self.cluster.wait_all_ready(SERVING_TIMEOUT_S)
 
     def _save(self, number: int) -> dict[str, Any]:
         endpoints = ",".join(node.address.client_url for node in self.cluster.servers)

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
+from harness.products import Address
 from harness.proxy import PeerProxy
-from jepsen.nodes.address import Address
 
 SLOW_DELAY_S = 0.15
 LOWEST_PORT, HIGHEST_PORT = 20_000, 32_000
@@ -42,7 +42,6 @@ class LoopbackNetwork:
         return Address(
             name=name,
             directory=directory,
-            host="127.0.0.1",
             client_port=next(self._ports),
             peer_port=peer_port,
             real_peer_port=real_peer_port,

@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from harness.ledger import ResourceLedger
-from jepsen.nodes.address import Address
+from harness.products import Address
 
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 SLOW_RATE = "512kbit"

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Protocol
 
 from harness.ledger import ResourceLedger
+from harness.products import Address
 from jepsen.net.loopback import LoopbackNetwork
 from jepsen.net.namespaces import NamespaceNetwork
-from jepsen.nodes.address import Address
 
 
 class Network(Protocol):

@@ -1,1 +1,1 @@
-"""Real server processes: their addresses, command lines, lifecycle and emulated hardware."""
+"""The members under test: what the tester adds to the harness's processes, and their emulated hardware."""

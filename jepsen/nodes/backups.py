@@ -17,9 +17,9 @@ from time import monotonic, sleep
 from typing import Any
 
 from harness import REPOSITORY
-from jepsen.nodes.address import Address
+from harness.products import Address
 from jepsen.nodes.process import NotReady
-from jepsen.nodes.products import Product
+from jepsen.nodes.products import SystemUnderTest
 
 DIRECTORY = "backups"
 COMMAND_TIMEOUT_S = 300.0
@@ -59,7 +59,7 @@ class CommandFailed(Exception):
 class Backups:
     """Runs the ``snapshot`` commands of the product under test on the backup directory."""
 
-    def __init__(self, product: Product, cluster_directory: Path) -> None:
+    def __init__(self, product: SystemUnderTest, cluster_directory: Path) -> None:
         self.directory = cluster_directory / DIRECTORY
         self._product = product
 
@@ -68,7 +68,7 @@ class Backups:
         done = subprocess.run(
             [*self._product.program, "snapshot", *arguments, f"--dir={self.directory}"],
             cwd=REPOSITORY,
-            env={**os.environ, **self._product.environment()},
+            env={**os.environ, **self._product.environment},
             capture_output=True,
             text=True,
             timeout=COMMAND_TIMEOUT_S,

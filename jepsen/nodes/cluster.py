@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -12,9 +13,10 @@ from typing import Any, Self
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
+from harness.products import Options, initial_cluster
 from jepsen.net.network import Network
 from jepsen.nodes.process import NodeProcess, NotReady
-from jepsen.nodes.products import Product, Settings
+from jepsen.nodes.products import SECRET, SystemUnderTest
 
 STATUS_TIMEOUT_S = 0.7
 CHANGE_TIMEOUT_S = 5.0
@@ -31,19 +33,19 @@ class Cluster:
 
     def __init__(
         self,
-        product: Product,
+        product: SystemUnderTest,
         network: Network,
         ledger: ResourceLedger,
         directory: Path,
         *,
-        settings: Settings,
+        options: Options,
         prepare: Callable[[NodeProcess], None],
     ) -> None:
         self.product = product
         self.network = network
         self.directory = directory
         self._ledger = ledger
-        self._settings = settings
+        self._options = options
         self._prepare = prepare
         self._lock = threading.Lock()
         self._nodes: dict[str, NodeProcess] = {}
@@ -94,11 +96,20 @@ class Cluster:
         name = f"n{self._created_count}"
         address = self.network.place(name, self._created_count, self.directory / name)
         node = NodeProcess(address, self._ledger)
-        node.environment.update(self.product.environment())
+        node.environment.update(self.product.environment)
         address.directory.mkdir(parents=True, exist_ok=True)
         self._prepare(node)
         self._created.append(node)
         return node
+
+    def _command(self, node: NodeProcess, members: Sequence[NodeProcess], *, joining: bool) -> list[str]:
+        """Return the command line of ``node``, which is one of ``members``."""
+        server = self.product.server
+        if server.starts_together:
+            # Each member lists itself first, so bootstrapping must not depend on the list's order.
+            members = sorted(members, key=lambda member: member is not node)
+        everyone = [member.address for member in members]
+        return server.command(node.address, everyone, replace(self._options, joining=joining), SECRET)
 
     def start(self, size: int) -> None:
         """Start the initial members and wait until all serve. Raises NotReady.
@@ -107,18 +118,16 @@ class Cluster:
         """
         fresh = [self._create_node() for _ in range(size)]
         fresh[-1].is_witness = self.product.has_witness
-        places = [node.address for node in fresh]
         for node in fresh:
-            others = [place for place in places if place is not node.address]
-            node.command = self.product.command(node.address, others, self._settings, joining=False)
+            node.command = self._command(node, fresh, joining=False)
         with self._lock:
             self._nodes.update({node.name: node for node in fresh})
         for node in fresh:
-            node.start()
-            if not self.product.starts_together:
-                node.wait_ready()
+            node.start(wait=False)
+            if not self.product.server.starts_together:
+                node.wait_serving()
         for node in fresh:
-            node.wait_ready()
+            node.wait_serving()
 
     def statuses(self) -> dict[str, Any]:
         """Return the status of each member that responds."""
@@ -163,7 +172,7 @@ class Cluster:
         """Wait until every member serves linearizable reads. Raises NotReady."""
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
-            node.wait_ready(max(1.0, deadline - time.monotonic()))
+            node.wait_serving(max(1.0, deadline - time.monotonic()))
 
     def _retry_on_any_member(self, change: Callable[[NodeProcess], Any], excluding: Sequence[str] = ()) -> Any:
         """Call ``change`` on one member after another until it succeeds or time runs out."""
@@ -190,13 +199,12 @@ class Cluster:
         """Add a new member and wait until it serves. Raises NotReady."""
         node = self._create_node()
         node.is_witness = is_witness
-        others = [other.address for other in self.servers]
-        node.command = self.product.command(node.address, others, self._settings, joining=True)
-        if self.product.starts_together:
+        node.command = self._command(node, [*self.servers, node], joining=True)
+        if self.product.server.starts_together:
             request = rpc.MemberAddRequest(peerURLs=[node.address.peer_url])
             self._retry_on_any_member(lambda other: other.client.call(request, CHANGE_TIMEOUT_S))
-        node.start()
-        node.wait_ready()
+        node.start(wait=False)
+        node.wait_serving()
         with self._lock:
             self._nodes[node.name] = node
         return node
@@ -207,18 +215,18 @@ class Cluster:
         No member may be running. Returns when all serve. Raises NotReady.
         """
         others = [node for node in self.nodes if node is not founder]
-        founder.start()
-        founder.wait_ready()
+        founder.start(wait=False)
+        founder.wait_serving()
         for node in others:
             node.erase_data()
-            node.command = self.product.command(node.address, [founder.address], self._settings, joining=True)
-            node.start()
-            node.wait_ready()
+            node.command = self._command(node, [founder, node], joining=True)
+            node.start(wait=False)
+            node.wait_serving()
 
     def restore_from(self, founder: NodeProcess, source: Path) -> None:
         """Like ``restart_from``, but the founder is erased and restores from ``source``."""
         founder.erase_data()
-        command = self.product.command(founder.address, [], self._settings, joining=False)
+        command = self._command(founder, [founder], joining=False)
         founder.command = [*command, f"--restore={source}"]
         self.restart_from(founder)
         founder.command = command
@@ -266,7 +274,7 @@ class Cluster:
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
             if node.running and not node.paused:
-                node.wait_ready(max(1.0, deadline - time.monotonic()))
+                node.wait_serving(max(1.0, deadline - time.monotonic()))
 
     def move(self, node: NodeProcess) -> None:
         """Give a stopped member a new peer address."""
@@ -278,4 +286,4 @@ class Cluster:
 
     def peer_list(self) -> str:
         """Return the peer URLs of the members in the format of ``--initial-cluster``."""
-        return ",".join(f"{node.name}={node.address.peer_url}" for node in self.nodes)
+        return initial_cluster([node.address for node in self.nodes])

@@ -14,15 +14,15 @@ from harness import released
 from harness.etcd_client import Login
 from harness.ledger import ResourceLedger
 from harness.preload import NoCompiler, compile_library
+from harness.products import Address
 from jepsen.nodes import backups
-from jepsen.nodes.address import Address
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
 from jepsen.nodes.clock import WallClock
 from jepsen.nodes.lossy_disk import SOURCE as DISK_SOURCE
 from jepsen.nodes.lossy_disk import LossyDisk
 from jepsen.nodes.process import NodeProcess
-from jepsen.nodes.products import Product
+from jepsen.nodes.products import SystemUnderTest
 
 SMALL_DISK_BYTES = 192 * 1024 * 1024
 BLOCK_BYTES = 4096
@@ -65,7 +65,9 @@ class NemesisNeeds:
         )
 
 
-def why_cannot_run(needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool) -> str | None:
+def why_cannot_run(
+    needs: NemesisNeeds, product: SystemUnderTest, *, can_lose_packets: bool, secure: bool
+) -> str | None:
     """Return why a nemesis cannot run here, or None if it can."""
     if (needs.disk_shim or needs.clock_shim) and not product.uses_libc:
         return f"{product.name} bypasses libc, so the fault library cannot be preloaded"

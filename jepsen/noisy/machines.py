@@ -10,11 +10,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.cgroups import MemoryCgroup, NoCgroup
 from harness.ledger import ResourceLedger
+from harness.memory import take_peak_bytes
 from jepsen.nodes.node_setup import fill_disk, free_bytes
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import ROOT
-from jepsen.noisy.memory import MemoryCgroup, NoCgroup, take_peak_bytes
 from jepsen.noisy.sandbox import mount_disk
 
 SAMPLE_INTERVAL_S = 0.2
@@ -46,7 +47,7 @@ class Machine:
         try:
             if self.file_system == "tmpfs":
                 raise NoCgroup("there is no loop device, and a cgroup would count files on tmpfs")
-            self.cgroup = MemoryCgroup(node.name, memory_bytes, ledger)
+            self.cgroup = MemoryCgroup(f"jepsen-{os.getpid()}-{node.name}", memory_bytes, ledger)
         except NoCgroup as reason:
             self.cap = f"no cgroup, so only peak resident memory is checked ({reason})"
         else:

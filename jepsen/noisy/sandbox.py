@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from harness.ledger import ResourceLedger
+from harness.products import Address
 from jepsen.net.namespaces import CLIENT_PORT, METRICS_PORT, PEER_PORT, run
-from jepsen.nodes.address import Address
 from jepsen.run import CannotRun
 
 UNSHARE = ("unshare", "--mount", "--net")
@@ -47,8 +47,7 @@ class PrivateLoopback:
     """The part of ``Network`` that a cluster without network faults needs."""
 
     def place(self, name: str, number: int, directory: Path) -> Address:
-        host = f"127.0.0.{10 + number}"
-        return Address(name, directory, host, CLIENT_PORT, PEER_PORT, PEER_PORT, METRICS_PORT)
+        return Address(name, directory, CLIENT_PORT, PEER_PORT, PEER_PORT, METRICS_PORT, f"127.0.0.{10 + number}")
 
     def watch_processes(self, pids: Callable[[], dict[str, int]]) -> None:
         """Do nothing: there is no proxy that has to identify the members."""

@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from jepsen.history import Event, pair_events, read_history
 from jepsen.nodes.cluster import Cluster
 from jepsen.nodes.machine import describe_machine
 from jepsen.nodes.process import NodeProcess, NotReady
-from jepsen.nodes.products import Settings, find_product
+from jepsen.nodes.products import SERVER_OPTIONS, find_product
 from jepsen.noisy import accounts, checks, phases
 from jepsen.noisy.child import Child, ChildFailed
 from jepsen.noisy.load import FINISH
@@ -101,7 +101,9 @@ class Suite:
         self._ledger.add("folders", str(members))
         server = find_product(self._options.product, together=True)
         parts = server, PrivateLoopback(), self._ledger, members
-        with Cluster(*parts, settings=Settings(election_ms=None), prepare=self._prepare) as cluster:
+        # The server lengthens its default election timeout under overload, but not an explicit one.
+        settings = replace(SERVER_OPTIONS, election_ms=None)
+        with Cluster(*parts, options=settings, prepare=self._prepare) as cluster:
             try:
                 cluster.start(MEMBERS)
                 accounts.set_up(cluster.wait_leader().client)

@@ -14,10 +14,10 @@ from bench.failures import CannotMeasure
 from bench.kubernetes import Plan
 from bench.kubernetes_cluster import Objects, generator_program
 from bench.small_machines import Machine, failures, require_throttled
-from bench.throttling import parent_cgroup, slow_sync_launcher
+from bench.throttling import slow_sync_launcher
+from harness.cgroups import CGROUP_ROOT, OWN_CGROUPS, NoCgroup, parent_cgroup
 from harness.processes import run
 from harness.products import Dqlite
-from jepsen.noisy.memory import CGROUP_ROOT, OWN_CGROUPS
 from tests.kit.requirements import Requirement, program
 
 SAMPLE = {"rss_mb": [90.0, 60.0], "descriptors": [70, 60], "min_ms": 21.0, "max_member_cores": 0.25}
@@ -68,7 +68,7 @@ def test_the_new_cgroup_goes_below_the_nearest_one_with_the_cpu_controller(tmp_p
         (tmp_path / path / "cgroup.subtree_control").write_text(controllers)
     assert parent_cgroup(tmp_path, "0::/user/session\n") == (2, tmp_path)
     (tmp_path / "cgroup.subtree_control").write_text("memory")
-    with pytest.raises(CannotMeasure, match="not enabled"):
+    with pytest.raises(NoCgroup, match="not enabled"):
         parent_cgroup(tmp_path, "0::/user/session\n")
 
 
@@ -104,7 +104,7 @@ def test_every_way_to_sync_is_delayed_or_refused(tmp_path: Path) -> None:
 def why_no_cpu_cgroups() -> str:
     try:
         _, parent = parent_cgroup(CGROUP_ROOT, OWN_CGROUPS.read_text())
-    except (CannotMeasure, OSError) as error:
+    except (NoCgroup, OSError) as error:
         return str(error)
     return "" if os.access(parent, os.W_OK) else f"{parent} is not writable"
 

@@ -29,11 +29,6 @@ class BootstrappingDqlite(Dqlite):
 
     starts_together = True
 
-    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
-        lone = super().command(own, everyone, options, secret)
-        kept = [one for one in lone if not one.startswith(("--cluster-init", "--server="))]
-        return [*kept, f"--initial-cluster={listed(everyone)}"]
-
 
 class SecureBootstrappingDqlite(SecureDqlite):
     """Servers that bootstrap from ``--initial-cluster`` with mutual TLS and no token."""
@@ -42,7 +37,7 @@ class SecureBootstrappingDqlite(SecureDqlite):
 
     def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         lone = super().command(own, everyone, options, secret)
-        dropped = ("--cluster-init", "--server=", "--token=")
+        dropped = ("--initial-cluster=", "--token=")
         kept = [one for one in lone if not one.startswith(dropped)]
         return [*kept, f"--initial-cluster={listed(everyone, 'https')}"]
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-import urllib.request
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,47 +12,13 @@ import pytest
 from bench.measure import rss_mb
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.processes import Cluster, ServerProcess, addresses, eventually, run, spawn
-from harness.products import TOKEN, Dqlite, Options
+from harness.processes import ServerProcess, eventually, run
+from harness.witness import WitnessCluster
 from tests.kit.clients.workload import Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
 RSS_MAX_MB = 31.4  # 30 MiB
-READY = b"this witness votes"
-
-
-class WitnessProcess(ServerProcess):
-    """A witness process, which starts a fresh interpreter because it execs another program."""
-
-    def start(self, *, wait: bool = True, command: list[str] | None = None) -> None:
-        self.address.directory.mkdir(parents=True, exist_ok=True)
-        self._starts += 1
-        with self.log_path.open("wb") as log:
-            self.process = spawn(command or self.command, log)
-        if wait:
-            self.wait_log(READY)
-
-
-class WitnessCluster:
-    """Two servers, and a witness that has joined them."""
-
-    def __init__(self, folder: Path) -> None:
-        self.servers = Cluster(size=2, directory=folder)
-        self.witness = self.new_joiner(folder / "witness", "--witness")
-
-    def new_joiner(self, folder: Path, *flags: str) -> WitnessProcess:
-        """Return another process that joins the first server; its client port is not used."""
-        (own,) = addresses(1, folder, proxied=False)
-        own = replace(own, name=folder.name)
-        first = self.servers.members[0].address
-        command = Dqlite().command(own, [first, own], Options(extra=flags), TOKEN)
-        return WitnessProcess(own, command)
-
-    def page(self, path: str) -> str:
-        port = self.witness.address.metrics_port
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as answer:
-            return str(answer.read().decode())
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -12,23 +11,21 @@ from random import Random
 
 import pytest
 
-import jepsen
 from harness import REPOSITORY
 from harness import ledger as ledgers
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
+from harness.products import DEBIAN_ETCD
 from jepsen.history import FAIL, INFO
 from jepsen.matrix import EXCLUDED_PAIRS, select_cells
 from jepsen.nemesis import all_nemeses
 from jepsen.net import partitions
-from jepsen.nodes.products import DEBIAN_ETCD
 from jepsen.run import CannotRun, Options, execute
 from jepsen.workloads import all_workloads, under_tls
 from jepsen.workloads.outcome import classify
 
 FIVE = ["n1", "n2", "n3", "n4", "n5"]
 SEEDS = range(20)
-IMPORTS_TESTS = re.compile(r"^\s*(from|import) tests\b", re.MULTILINE)
 
 
 def sees(pairs: list[partitions.DirectedLink], name: str, names: list[str]) -> set[str]:
@@ -107,12 +104,6 @@ def test_an_sql_workload_cannot_run_on_etcd(tmp_path: Path, monkeypatch: pytest.
     options = Options(workload="sql-bank", product="etcd-debian", loopback=True)
     with pytest.raises(CannotRun, match="has no SQL"):
         execute(replace(options, directory=tmp_path / "run"))
-
-
-def test_the_tester_does_not_import_the_tests() -> None:
-    folder = Path(jepsen.__file__).parent
-    found = [path for path in folder.rglob("*.py") if re.search(IMPORTS_TESTS, path.read_text())]
-    assert found == []
 
 
 def test_clean_removes_only_the_resources_of_dead_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

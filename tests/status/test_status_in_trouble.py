@@ -13,7 +13,7 @@ from dqlite_py.cli.main import main
 from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
-from tests.cluster.test_witness import WitnessCluster
+from harness.witness import WitnessCluster
 from tests.kit.clients.scraping import page
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -6,7 +6,8 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.processes import Cluster, ServerProcess, eventually, spawn
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.witness import WITNESS_READY_TEXT
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
@@ -45,10 +46,9 @@ def test_a_learner_that_is_cut_off_fails_the_status_and_forgets_its_leader(capsy
 
 
 def start_as_witness(member: ServerProcess) -> None:
-    member.address.directory.mkdir(parents=True, exist_ok=True)
-    with member.log_path.open("wb") as log:  # a witness execs another program, so it cannot be forked
-        member.process = spawn([*member.command, "--witness"], log)
-    member.wait_log(b"this witness votes", WITHIN_S)
+    member.may_fork = False  # a witness execs another program
+    member.start(wait=False, command=[*member.command, "--witness"])
+    member.wait_log(WITNESS_READY_TEXT, WITHIN_S)
 
 
 def test_a_witness_that_reaches_only_the_follower_fails_the_status(capsys: pytest.CaptureFixture[str]) -> None:

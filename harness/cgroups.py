@@ -1,0 +1,120 @@
+"""Cgroups that limit the memory or the CPU time of a server, in cgroup v1 and v2.
+
+Existing cgroups are never changed. The ledger removes each new one.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from harness.ledger import ResourceLedger
+
+CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+OWN_CGROUPS: Final = Path("/proc/self/cgroup")
+# With the default of 100 ms, a server would run at full speed and then stall for 75 ms.
+CFS_PERIOD_US: Final = 10_000
+
+
+class NoCgroup(Exception):
+    """A cgroup cannot be created; the text says why."""
+
+
+class Cgroup:
+    """A new cgroup ``name`` below ``parent``. Raises OSError."""
+
+    def __init__(self, version: int, parent: Path, name: str, ledger: ResourceLedger) -> None:
+        self.version = version
+        self.path = parent / name
+        ledger.add("cgroups", str(self.path))
+        self.path.mkdir()
+
+    @property
+    def launcher(self) -> list[str]:
+        """The command prefix that runs a program in this cgroup."""
+        return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.path / "cgroup.procs")]
+
+
+class MemoryCgroup(Cgroup):
+    """A cgroup below that of this process, limited to ``limit_bytes`` without swap. Raises NoCgroup."""
+
+    def __init__(self, name: str, limit_bytes: int, ledger: ResourceLedger) -> None:
+        try:
+            super().__init__(*_own_memory_cgroup(), name, ledger)
+            self._limit(limit_bytes)
+        except OSError as error:
+            raise NoCgroup(f"cannot create a memory cgroup: {error}") from error
+
+    def _limit(self, limit_bytes: int) -> None:
+        if self.version == 1:
+            (self.path / "memory.limit_in_bytes").write_text(str(limit_bytes))
+            swap_file, swap_limit = self.path / "memory.memsw.limit_in_bytes", limit_bytes
+        else:
+            (self.path / "memory.max").write_text(str(limit_bytes))
+            swap_file, swap_limit = self.path / "memory.swap.max", 0
+        if swap_file.exists():
+            swap_file.write_text(str(swap_limit))
+        elif _has_swap():
+            raise NoCgroup("the machine has swap, and its kernel does not account for it")
+
+    def oom_kills(self) -> int:
+        """Return how many processes of this cgroup the kernel has killed for lack of memory."""
+        events = self.path / ("memory.oom_control" if self.version == 1 else "memory.events")
+        return int(dict(line.split() for line in events.read_text().splitlines())["oom_kill"])
+
+
+class CpuCgroup(Cgroup):
+    """A cgroup that is limited to ``cores`` of CPU time. Raises NoCgroup."""
+
+    def __init__(self, name: str, cores: float, ledger: ResourceLedger) -> None:
+        quota_us = round(cores * CFS_PERIOD_US)
+        try:
+            super().__init__(*parent_cgroup(CGROUP_ROOT, OWN_CGROUPS.read_text()), name, ledger)
+            if self.version == 1:
+                (self.path / "cpu.cfs_period_us").write_text(str(CFS_PERIOD_US))
+                (self.path / "cpu.cfs_quota_us").write_text(str(quota_us))
+            else:
+                (self.path / "cpu.max").write_text(f"{quota_us} {CFS_PERIOD_US}")
+        except OSError as error:
+            raise NoCgroup(f"cannot limit the CPU time, which needs root and writable cgroups: {error}") from error
+
+
+def parent_cgroup(root: Path, memberships: str) -> tuple[int, Path]:
+    """Return the cgroup version, and the nearest cgroup whose children can have a CPU limit.
+
+    ``memberships`` is the text of /proc/self/cgroup. In version 2 the result is usually an ancestor,
+    because a cgroup with processes cannot enable controllers for its children. Raises NoCgroup.
+    """
+    paths = _paths_by_controller(memberships)
+    if "cpu" in paths:
+        return 1, root / "cpu" / paths["cpu"]
+    own = paths.get("", Path())
+    for path in (own, *own.parents):
+        if _enables(root / path, "cpu"):
+            return 2, root / path
+    raise NoCgroup(f"the cpu controller is not enabled; run `echo +cpu >{root}/cgroup.subtree_control`")
+
+
+def _own_memory_cgroup() -> tuple[int, Path]:
+    paths = _paths_by_controller(OWN_CGROUPS.read_text())
+    if "memory" in paths:
+        return 1, CGROUP_ROOT / "memory" / paths["memory"]
+    own = CGROUP_ROOT / paths.get("", Path())
+    if not _enables(own, "memory"):
+        raise NoCgroup(f"{own} does not enable the memory controller for its children")
+    return 2, own
+
+
+def _paths_by_controller(memberships: str) -> dict[str, Path]:
+    """Parse /proc/self/cgroup. The key of the version 2 hierarchy is the empty string."""
+    entries = [line.split(":", 2) for line in memberships.splitlines()]
+    return {name: Path(path.lstrip("/")) for _, names, path in entries for name in names.split(",")}
+
+
+def _enables(cgroup: Path, controller: str) -> bool:
+    return controller in (cgroup / "cgroup.subtree_control").read_text().split()
+
+
+def _has_swap() -> bool:
+    return re.search(r"^SwapTotal:\s+0 ", Path("/proc/meminfo").read_text(), re.MULTILINE) is None
