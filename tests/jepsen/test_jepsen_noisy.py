@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,9 +12,10 @@ from typing import Any
 
 import pytest
 
+from harness import cgroups, memory
 from harness.ledger import ResourceLedger
 from jepsen.history import FAIL, OK, HistoryWriter, pair_events
-from jepsen.noisy import memory, phases
+from jepsen.noisy import phases
 from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
 from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.report import OVERALL, latencies
@@ -158,8 +160,8 @@ def test_the_seed_orders_the_phases_and_together_comes_last() -> None:
 def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
     with closing(ResourceLedger.claim()) as ledger:
         try:
-            cgroup = memory.MemoryCgroup("test", 40 * MB, ledger)
-        except memory.NoCgroup as reason:
+            cgroup = cgroups.MemoryCgroup(f"test-{os.getpid()}", 40 * MB, ledger)
+        except cgroups.NoCgroup as reason:
             requires(unavailable("cgroups", reason))
         allocate = [sys.executable, "-c", f"b'x' * {80 * MB}"]
         assert subprocess.run([*cgroup.launcher, *allocate], check=False).returncode == -9
@@ -173,16 +175,16 @@ def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
 ) -> None:
     (tmp_path / "own").write_text("0::/\n")
     (tmp_path / "cgroup.subtree_control").write_text(controllers)
-    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
-    monkeypatch.setattr(memory, "_has_swap", lambda: False)
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(cgroups, "_has_swap", lambda: False)
     ledger = ResourceLedger(0, tmp_path / "ledger.json")
     if "memory" in controllers:
-        cgroup = memory.MemoryCgroup("n1", 512 * MB, ledger)
+        cgroup = cgroups.MemoryCgroup("n1", 512 * MB, ledger)
         assert (cgroup.path / "memory.max").read_text() == "512000000"
     else:
-        with pytest.raises(memory.NoCgroup, match="does not enable the memory controller"):
-            memory.MemoryCgroup("n1", 512 * MB, ledger)
+        with pytest.raises(cgroups.NoCgroup, match="does not enable the memory controller"):
+            cgroups.MemoryCgroup("n1", 512 * MB, ledger)
     assert (tmp_path / "cgroup.subtree_control").read_text() == controllers
 
 
