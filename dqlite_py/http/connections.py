@@ -185,7 +185,7 @@ class ConnectionRegistry:
         self._unsent: dict[ServedConnection, int] = {}
         self.unsent_bytes = 0  # of the responses that wait for clients to receive them
         self._shared_unsent_bytes = 0  # at least this much of it is counted more than once
-        self._clients_with_paused_streams: set[ClientState] = set()
+        self._clients_with_paused_streams: dict[ClientState, None] = {}
         self._tenant_of: dict[ServedConnection, str] = {}
         self._tenants: UsageByTenant[ServedConnection] = UsageByTenant()
         self._tenants_unsent: UsageByTenant[ServedConnection] = UsageByTenant()
@@ -329,12 +329,12 @@ class ConnectionRegistry:
         paused, max_bytes = self._clients_with_paused_streams, self._limits.max_unsent_bytes
         if has_unsent and self.unsent_bytes > max_bytes // 4:
             client.streams_paused = True
-            paused.add(client)
+            paused[client] = None
         elif self.unsent_bytes <= max_bytes // 8:
             while paused:
-                paused.pop().resume_streams()
+                paused.popitem()[0].resume_streams()
         elif not has_unsent:
-            paused.discard(client)
+            paused.pop(client, None)
             client.resume_streams()
 
     def _is_unsent_limit_exceeded(self) -> bool:

@@ -189,7 +189,7 @@ class PointReadBatcher:
                 batch.append(pending_read)
         if batch:
             self._resolve_batch(batch)
-            for deliver in {promise.flush_callbacks for _, promise, _ in batch}:
+            for deliver in dict.fromkeys([promise.flush_callbacks for _, promise, _ in batch]):
                 if deliver is not None:
                     deliver()
         if waiting and not self._scheduled:

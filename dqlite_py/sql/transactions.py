@@ -201,7 +201,7 @@ class LeaderTransactions:
     async def _end_abandoned(self) -> None:
         """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
-        for transaction_id in {*self._open, *self._queued}:
+        for transaction_id in sorted({*self._open, *self._queued}):
             by_member.setdefault(self._liveness.proxy_member_id(transaction_id), []).append(transaction_id)
         for member_id, numbers in by_member.items():
             if not member_id or member_id in self._polled_members:

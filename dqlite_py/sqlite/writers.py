@@ -76,7 +76,7 @@ class WriterConnections:
         self._connect = connect
         self.current = self._shared = connect()
         self._active: PrivateWriter | None = None  # of the open transaction
-        self.private: set[PrivateWriter] = set()
+        self.private: dict[PrivateWriter, None] = {}
 
     def replace_after_transaction(self) -> None:
         """Ensure that no other client ever uses the open transaction's connection. Raises apsw.Error."""
@@ -102,7 +102,7 @@ class WriterConnections:
         connection.pragma("max_page_count", MAX_TEMPORARY_DATABASE_BYTES // page_bytes, schema="temp")
         connection.pragma("cache_size", -_TEMPORARY_CACHE_KIB, schema="temp")
         self._active = PrivateWriter(connection, on_idle, on_close)
-        self.private.add(self._active)
+        self.private[self._active] = None
         _private_connections.add(connection)
         return self._active
 
@@ -147,7 +147,7 @@ class WriterConnections:
         self._shared.close()
 
     def _close(self, writer: PrivateWriter) -> None:
-        self.private.remove(writer)
+        del self.private[writer]
         writer.is_closed = True
         writer.connection.close(True)  # an error from a temporary file no longer matters
         writer.on_close()

@@ -94,7 +94,7 @@ def _retention(servers: Sequence[_Server]) -> Iterator[Finding]:
     buckets = {place.rstrip("/") for server in servers for place in server.places.values() if place.startswith("s3://")}
     sharing = [
         [server for server in servers if bucket in (place.rstrip("/") for place in server.places.values())]
-        for bucket in buckets
+        for bucket in sorted(buckets)
     ]
     for setting, show in _RETENTION_VALUES.items():
         if values := _differences(servers, show):

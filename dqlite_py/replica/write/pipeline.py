@@ -620,7 +620,7 @@ class WritePipeline:
             self._machine_opened()
         self.run_next_batch()
         if not hosted.speculation:  # otherwise flushing now would delay the next batch
-            for deliver in {request.promise.flush_callbacks for request in requests}:
+            for deliver in dict.fromkeys([request.promise.flush_callbacks for request in requests]):
                 if deliver is not None:  # pragma: no cover - tested on real servers
                     deliver()
         if self._drained:
