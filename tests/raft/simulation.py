@@ -7,6 +7,7 @@ matching, leader completeness and state machine safety. It also checks that no r
 from __future__ import annotations
 
 import random
+import zlib
 from collections import Counter
 from dataclasses import replace
 
@@ -382,7 +383,7 @@ class Simulation:
         known = self.committed.setdefault(entry.index, value)
         assert known == value, f"{member.id} applies {value} at {entry.index}, not {known}"
         member.applied = entry.index
-        member.digest = hash((member.digest, entry.term, entry.data))
+        member.digest = zlib.crc32(b"%d %b" % (entry.term, entry.data), member.digest)
         assert self.digests.setdefault(entry.index, member.digest) == member.digest
         self.count["applied"] += 1
         if entry.kind != EntryKind.NORMAL:

@@ -127,6 +127,9 @@ class _ConstantSeedVFS(apsw.VFS):
 def _seed_sqlite() -> None:
     """Give SQLite's generator, which ``randomblob`` and the WAL's salts use, a constant seed."""
     default = apsw.vfs_names()[0]
+    # The unix VFS discards the seed when it opens a file, unless it has supplied a seed in this process.
+    apsw.randomness(0)
+    apsw.randomness(1)
     vfs = _ConstantSeedVFS("constant-seed", "", makedefault=True)
     apsw.randomness(0)  # discards the seed; the next call reads one from the default VFS
     apsw.randomness(1)
