@@ -192,9 +192,9 @@ class TracedCluster:
                 success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=b"v" * 256))],
                 failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))],
             )
-            answer = txn(request)
-            assert answer.succeeded
-            revision = answer.header.revision
+            response = txn(request)
+            assert response.succeeded
+            revision = response.header.revision
 
         return self.recorder.shortest_traces(update)
 

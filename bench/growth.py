@@ -85,12 +85,12 @@ class ProductUnderTest:
     def revision(self) -> int:
         return self.members[0].client.revision(timeout_s=CALL_TIMEOUT_S)
 
-    def send_many(self, path: str, answer: Any, requests: Iterable[Any], in_flight: int) -> None:
+    def send_many(self, path: str, response_class: Any, requests: Iterable[Any], in_flight: int) -> None:
         """Send requests with a limited number in flight. Raises the first error."""
         call = self.channel.unary_unary(
             f"/etcdserverpb.{path}",
             request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=answer.FromString,
+            response_deserializer=response_class.FromString,
         )
         waiting: deque[Any] = deque()
         for request in requests:
@@ -214,7 +214,7 @@ def restart(target: ProductUnderTest) -> None:
     member.start(wait=False)
     member.wait_ready(CALL_TIMEOUT_S)
 
-    def answers() -> bool:
+    def responds() -> bool:
         try:
             with BlockingGrpcClient(member.address.client, CALL_TIMEOUT_S) as caller:
                 return bool(caller.call("/etcdserverpb.KV/Range", key_request).messages)
@@ -222,7 +222,7 @@ def restart(target: ProductUnderTest) -> None:
             return False
 
     key_request = rpc.RangeRequest(key=key(0)).SerializeToString()
-    eventually(answers, "the restarted member responds", CALL_TIMEOUT_S)
+    eventually(responds, "the restarted member responds", CALL_TIMEOUT_S)
 
 
 def large_puts(target: ProductUnderTest) -> None:

@@ -80,8 +80,8 @@ def count_failures(member: ServerProcess, kind: str, message: bytes, seen: H2loa
     """Return the number of failed requests. For reads it is derived from the bytes received."""
     if kind == "put":
         return seen.not_2xx
-    answer_bytes = GRPC_PREFIX_BYTES + len(member.client.raw(METHODS[kind], message))
-    return max(seen.not_2xx, round(seen.done - seen.response_bytes / answer_bytes))
+    response_bytes = GRPC_PREFIX_BYTES + len(member.client.raw(METHODS[kind], message))
+    return max(seen.not_2xx, round(seen.done - seen.response_bytes / response_bytes))
 
 
 def run(members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float) -> dict[str, Any]:

@@ -44,11 +44,11 @@ def _serve(machines: Machines) -> None:
 
 def _leader(machines: Machines) -> Machine:
     """Return the machine whose server is the leader."""
-    asked = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:2381/metrics').read())"
+    script = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:2381/metrics').read())"
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
     while time.monotonic() < deadline_s:
         for machine in machines.all:
-            if _IS_LEADER_METRIC in machine.run(f"python -c {shlex.quote(asked)}").stdout:
+            if _IS_LEADER_METRIC in machine.run(f"python -c {shlex.quote(script)}").stdout:
                 return machine
     raise CannotMeasure(f"no leader within {ELECTION_TIMEOUT_S:g} s")
 

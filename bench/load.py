@@ -64,7 +64,7 @@ class RequestGenerator:
         """Return the serialized request to send on a new stream."""
         return encode_request(self._kind, *next(self._pairs))
 
-    def is_success(self, _stream: int, _answer: bytes) -> bool:
+    def is_success(self, _stream: int, _response: bytes) -> bool:
         """Return whether a response is as expected. For puts and reads, any response is."""
         return True
 
@@ -95,9 +95,11 @@ def read_mod_revisions(endpoint: str) -> dict[bytes, int]:
     found: dict[bytes, int] = {}
     with BlockingGrpcClient(endpoint, TIMEOUT_S) as caller:
         for first in range(0, KEY_COUNT, KEYS_PER_PAGE):
-            asked = rpc.RangeRequest(key=rotating_key(first), range_end=b"bench0", limit=KEYS_PER_PAGE, keys_only=True)
-            answered = caller.call(METHODS["range"], asked.SerializeToString())
-            kvs = rpc.RangeResponse.FromString(answered.first_message).kvs
+            request = rpc.RangeRequest(
+                key=rotating_key(first), range_end=b"bench0", limit=KEYS_PER_PAGE, keys_only=True
+            )
+            response = caller.call(METHODS["range"], request.SerializeToString())
+            kvs = rpc.RangeResponse.FromString(response.first_message).kvs
             found |= {one.key: one.mod_revision for one in kvs}
     return found
 

@@ -62,11 +62,11 @@ class HttpSqlConnection:
 
     def _post(self, path: str, statements: Any) -> Any:
         self._http.request("POST", path, json.dumps(statements))
-        answer = json.loads(self._http.getresponse().read())
-        failed = [one["error"] for one in answer.get("results", [answer]) if "error" in one]
+        response = json.loads(self._http.getresponse().read())
+        failed = [one["error"] for one in response.get("results", [response]) if "error" in one]
         if failed:
             raise RuntimeError(failed[0])
-        return answer["results"]
+        return response["results"]
 
     def close(self) -> None:
         """Close the HTTP connection."""

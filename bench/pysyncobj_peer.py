@@ -75,7 +75,7 @@ def put_for(store: object, concurrency: int, seconds: float) -> dict[str, float]
         slots.acquire()
         started = time.perf_counter()
 
-        def answered(_: object, error: int, started: float = started) -> None:
+        def on_response(_: object, error: int, started: float = started) -> None:
             nonlocal errors
             if error:
                 errors += 1
@@ -83,7 +83,7 @@ def put_for(store: object, concurrency: int, seconds: float) -> dict[str, float]
                 latencies.append(time.perf_counter() - started)
             slots.release()
 
-        store.put(value, callback=answered)  # type: ignore[attr-defined]
+        store.put(value, callback=on_response)  # type: ignore[attr-defined]
     took = time.perf_counter() - began
     return summarize_latencies(latencies[:], errors, took, time.process_time() - cpu_began)
 

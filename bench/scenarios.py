@@ -128,9 +128,9 @@ def require_all_running(cluster: Cluster) -> None:
     """Raise CannotMeasure, with the last line of its log, if any member has exited."""
     for member in cluster.members:
         if not member.running and member.process is not None:
-            said = member.log().decode(errors="replace").strip().rpartition("\n")[2]
+            last_line = member.log().decode(errors="replace").strip().rpartition("\n")[2]
             code = member.process.returncode
-            raise CannotMeasure(f"{member.name} ended with {code}; its last line: {said[:200]}")
+            raise CannotMeasure(f"{member.name} ended with {code}; its last line: {last_line[:200]}")
 
 
 def leader_first(cluster: Cluster) -> list[ServerProcess]:

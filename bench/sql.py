@@ -446,15 +446,15 @@ def driver_overhead_us(url: str) -> dict[str, float]:
         return open_connection(DriverSession(settings, servers))
 
     with closing(opened_as(autocommit=True)) as plain, closing(opened_as()) as of_orm:
-        ask = partial(plain.execute, "SELECT value FROM item WHERE id = ?", (5,))
+        send_request = partial(plain.execute, "SELECT value FROM item WHERE id = ?", (5,))
         whole_page = partial(render_page, engine_of(of_orm))
         for _ in range(5):
-            ask().fetchall()
+            send_request().fetchall()
             whole_page()
         for line in dialled:
             line.replays = True
         return {
-            "driver, a read by key that is answered from memory": median_us(lambda: ask().fetchall()),
+            "driver, a read by key that is answered from memory": median_us(lambda: send_request().fetchall()),
             "SQLAlchemy, a query of a page that is answered from memory": page_query_cpu_us(whole_page),
         }
 
@@ -475,11 +475,11 @@ def lower_bounds_us() -> dict[str, float]:
     for servers, title in ((1, "one process answers"), (2, "one answers when another has")):
         with echo_chain(servers) as connection:
 
-            def ask(connection: socket.socket = connection) -> bytes:
+            def send_request(connection: socket.socket = connection) -> bytes:
                 connection.sendall(REQUEST)
                 return connection.recv(len(REQUEST))
 
-            found[f"100 bytes, {title}"] = median_us(ask)
+            found[f"100 bytes, {title}"] = median_us(send_request)
     return found
 
 

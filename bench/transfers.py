@@ -134,9 +134,9 @@ class StepRunner:
                 row["command_mb"] = wait_for_peak_mib(process)
             finally:
                 process.kill()
-                _, said = process.communicate()
+                _, error_output = process.communicate()
             if process.returncode:
-                text = said.decode(errors="replace").strip()[-STDERR_TAIL_BYTES:]
+                text = error_output.decode(errors="replace").strip()[-STDERR_TAIL_BYTES:]
                 self._results["failed"].append(f"{name}: {text}")
 
     @contextmanager

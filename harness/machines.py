@@ -89,12 +89,12 @@ class Machine:
         """Wait until the server's log contains ``text``."""
         deadline = time.monotonic() + timeout_s
         while text not in self._log.read_bytes():
-            said = self._log.read_text(errors="replace")[-3000:]
+            log_tail = self._log.read_text(errors="replace")[-3000:]
             assert self._server is not None
             if self._server.poll() is not None and text not in self._log.read_bytes():
-                raise WaitTimeout(f"ended with {self._server.returncode}:\n{said}")
+                raise WaitTimeout(f"ended with {self._server.returncode}:\n{log_tail}")
             if time.monotonic() > deadline:
-                raise WaitTimeout(f"no {text!r} within {timeout_s} s:\n{said}")
+                raise WaitTimeout(f"no {text!r} within {timeout_s} s:\n{log_tail}")
             time.sleep(0.05)
 
     def ended(self, timeout_s: float = READY_TIMEOUT_S) -> str:

@@ -130,17 +130,17 @@ async def echo_line(port: int, context: ssl.SSLContext, host: str = "127.0.0.1")
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=host)
         try:
-            spoken: Any = writer.get_extra_info("ssl_object")
+            ssl_object: Any = writer.get_extra_info("ssl_object")
             writer.write(b"hello\n")
-            answer = await reader.readline()
-            if answer != b"hello\n":
+            response = await reader.readline()
+            if response != b"hello\n":
                 raise ConnectionError("no echo")
-            return spoken
+            return ssl_object
         finally:
             writer.transport.abort()
 
 
-def subject(spoken: ssl.SSLObject) -> str:
+def subject(ssl_object: ssl.SSLObject) -> str:
     """Return the common name of the other side's verified certificate."""
-    found: Any = spoken.getpeercert()
+    found: Any = ssl_object.getpeercert()
     return {key: value for ((key, value),) in found["subject"]}["commonName"]

@@ -85,9 +85,9 @@ def _share(counted: Counter[bool]) -> float | None:
 
 
 def _recovery_s(stop_ns: int, operations: Sequence[Operation]) -> float | None:
-    answered = [
+    responded_ns = [
         operation.completion.time_ns
         for operation in operations
         if operation.is_ok and operation.completion is not None and operation.invocation.time_ns >= stop_ns
     ]
-    return (min(answered) - stop_ns) / SECOND_NS if answered else None
+    return (min(responded_ns) - stop_ns) / SECOND_NS if responded_ns else None

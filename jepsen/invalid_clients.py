@@ -33,6 +33,6 @@ def check_invalid_clients(nodes: Iterable[NodeProcess], certificates: Certificat
             finally:
                 client.close()
             event = history.nemesis("stranger", "none", f"{kind}, by {node.name}")
-            text = f"{node.name} told {kind} the revision {revision}"
+            text = f"{node.name} returned the revision {revision} to {kind}"
             result.add("served without a good certificate", text, indexes=[event.index])
     return result

@@ -107,8 +107,8 @@ class Cell:
 
 def select_cells(workloads: Iterable[str] = (), nemeses: Iterable[str] = (), *, core: bool = False) -> list[Cell]:
     """Return the cells of the given workloads and nemeses (default: all), or only those in CORE."""
-    asked_workloads = list(workloads) or all_workloads()
-    pairs = [(w, n) for n in list(nemeses) or all_nemeses() for w in asked_workloads]
+    selected_workloads = list(workloads) or all_workloads()
+    pairs = [(w, n) for n in list(nemeses) or all_nemeses() for w in selected_workloads]
     if core:
         pairs = [pair for pair in CORE_PAIRS if pair in pairs]
     return [Cell(workload, nemesis, _exclusion_reason(workload, nemesis)) for workload, nemesis in pairs]

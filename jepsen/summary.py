@@ -65,8 +65,8 @@ class AvailabilityStats:
         self.faults += len(faults)
         self.recoveries_s += recovery_times_s(faults, operations)
         for operation in operations:
-            asked = operation.invocation.time_ns
-            faulty = any(fault.start_ns <= asked < fault.stop_ns for fault in faults)
+            invoked_ns = operation.invocation.time_ns
+            faulty = any(fault.start_ns <= invoked_ns < fault.stop_ns for fault in faults)
             counted = self.during if faulty else self.otherwise
             counted["all"] += 1
             counted["ok"] += operation.is_ok

@@ -264,8 +264,8 @@ def check_registers(operations: Sequence[Operation], *, time_limit_s: float = 60
     """
 
     def model_for(group: Sequence[Operation]) -> Model:
-        answered = [operation for operation in group if operation.is_ok]
-        if all(operation.revision is not None for operation in answered):
+        succeeded = [operation for operation in group if operation.is_ok]
+        if all(operation.revision is not None for operation in succeeded):
             return RevisionRegisterModel()
         return RegisterModel()
 

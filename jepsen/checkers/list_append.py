@@ -29,8 +29,8 @@ def check_list_append(operations: Sequence[Operation]) -> Result:
 
 def micro_operations(operation: Operation) -> Sequence[Sequence[Any]]:
     """Return the micro-operations of the response, or those of the request if there is none."""
-    answer: Sequence[Sequence[Any]] = operation.response if operation.is_ok else operation.request
-    return answer
+    steps: Sequence[Sequence[Any]] = operation.response if operation.is_ok else operation.request
+    return steps
 
 
 def external_reads(operation: Operation, writes: str) -> Iterator[tuple[str, Any]]:
@@ -54,8 +54,8 @@ class _Lists:
             for name, key, value in operation.request:
                 if name == "append":
                     self.appender[key, value] = operation
-        self._answered = [each for each in operations if each.is_ok]
-        for operation in self._answered:
+        self._succeeded = [each for each in operations if each.is_ok]
+        for operation in self._succeeded:
             for key, values in self._reads(operation):
                 if len(values) > len(self.orders.get(key, ())):
                     self.orders[key] = values
@@ -82,7 +82,7 @@ class _Lists:
 
     def check_reads(self) -> None:
         """Report the anomalies that can be seen without the dependency graph."""
-        for operation in self._answered:
+        for operation in self._succeeded:
             self._check_internal(operation)
             for key, values in self._reads(operation):
                 self._check_read(operation, key, values)
@@ -164,7 +164,7 @@ class _Lists:
     def _check_lost_updates(self) -> None:
         """Report pairs of transactions that read one version of a key and both wrote the key."""
         updates: dict[tuple[str, Any], Operation] = {}
-        for operation in self._answered:
+        for operation in self._succeeded:
             written = {key for name, key, _ in operation.request if name == "append"}
             for key, values in external_reads(operation, "append"):
                 if key not in written:

@@ -46,15 +46,15 @@ class _Registers:
         self._result = result
         self.writer: dict[tuple[str, Any], Operation] = {}
         self.versions: dict[str, dict[int, Operation]] = {}
-        self._answered = [each for each in operations if each.is_ok]
+        self._succeeded = [each for each in operations if each.is_ok]
         for operation in operations:
             for name, key, value in operation.request:
                 if name != "w":
                     continue
                 self.writer[key, value] = operation
-        for operation in self._answered:
+        for operation in self._succeeded:
             self._add_writes(operation)
-        for operation in self._answered:
+        for operation in self._succeeded:
             for read in self._reads(operation):
                 self._add_version(operation, read)
         seen = {each.start for versions in self.versions.values() for each in versions.values()}
@@ -109,7 +109,7 @@ class _Registers:
     def check_reads(self) -> None:
         """Report lost updates and the anomalies that a single read shows."""
         updates: dict[tuple[str, int], Operation] = {}
-        for operation in self._answered:
+        for operation in self._succeeded:
             self._check_internal(operation)
             written = final_writes(operation)
             for read in self._reads(operation):
@@ -147,7 +147,7 @@ class _Registers:
         """Check revisions against real time, and that each read saw the newest version at its
         revision.
         """
-        ordered = [(each, bool(final_writes(each))) for each in with_revisions(self._answered)]
+        ordered = [(each, bool(final_writes(each))) for each in with_revisions(self._succeeded)]
         check_order(self._result, ordered)
         orders = {key: sorted(versions) for key, versions in self.versions.items()}
         for operation, wrote in ordered:

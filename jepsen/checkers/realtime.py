@@ -41,14 +41,14 @@ def with_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
 
 
 def check_order(
-    result: Result, answered: Iterable[tuple[Operation, bool]], *, kind: str = "real-time order"
+    result: Result, succeeded: Iterable[tuple[Operation, bool]], *, kind: str = "real-time order"
 ) -> RevisionFloor:
     """Report each operation that took effect before another one that had already completed.
 
-    ``answered`` pairs each linearizable operation with whether it created its revision. Two writes
+    ``succeeded`` pairs each linearizable operation with whether it created its revision. Two writes
     at the same revision are also a violation.
     """
-    placed = [(each, revision_rank(each, writes=writes), writes) for each, writes in answered]
+    placed = [(each, revision_rank(each, writes=writes), writes) for each, writes in succeeded]
     floor = RevisionFloor((each.end, place, each) for each, place, _ in placed if each.end != NEVER)
     writers: dict[int, Operation] = {}
     for operation, place, writes in placed:

@@ -100,10 +100,10 @@ def events_of(operations: Iterable[Operation]) -> set[int]:
 
 def describe(operation: Operation) -> str:
     """Return a one-line description of an operation's request and response."""
-    answer = operation.type if operation.response is None else f"{operation.type} {operation.response}"
+    outcome = operation.type if operation.response is None else f"{operation.type} {operation.response}"
     revision = "" if operation.revision is None else f" at revision {operation.revision}"
     key = "" if operation.key is None else f" {operation.key}"
-    return f"[{operation.start}] {operation.f}{key} {operation.request} -> {answer}{revision}"
+    return f"[{operation.start}] {operation.f}{key} {operation.request} -> {outcome}{revision}"
 
 
 def truncate(value: Any, limit: int = 160) -> str:

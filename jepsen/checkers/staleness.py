@@ -15,13 +15,13 @@ def check_staleness(operations: Sequence[Operation]) -> Result:
     """Check the reads of an append workload that have ``max_staleness_ms``."""
     result = Result("staleness")
     appended: dict[str, list[tuple[int, int, Operation]]] = defaultdict(list)
-    answered = [each for each in operations if each.f == "txn" and each.is_ok]
-    for operation in answered:
+    succeeded = [each for each in operations if each.f == "txn" and each.is_ok]
+    for operation in succeeded:
         assert operation.completion is not None
         for name, key, value in operation.response:
             if name == "append":
                 appended[key].append((operation.completion.time_ns, value, operation))
-    for read in answered:
+    for read in succeeded:
         bound_ms = read.extra.get("max_staleness_ms")
         if bound_ms is None:
             continue

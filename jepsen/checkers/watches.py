@@ -155,7 +155,7 @@ class WatchChecker:
                 text = f"{key} after a progress notice of {self._bookmark}"
                 self._report("not bookmarkable", text)
             if key[0] < self._start:
-                self._report("not resumable", f"{key} though asked for from {self._start}")
+                self._report("not resumable", f"{key} although the watch starts at {self._start}")
             if key[0] > response["revision"]:
                 text = f"{key} in a response of revision {response['revision']}"
                 self._report("event from the future", text)

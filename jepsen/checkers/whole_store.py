@@ -49,13 +49,13 @@ class TxnOperation:
     @property
     def wrote(self) -> bool:
         """Whether the response shows that the store changed."""
-        answer = self.operation.response
-        if not answer or not self.txn.may_write:
+        reply = self.operation.response
+        if not reply or not self.txn.may_write:
             return False
-        ops = self.txn.success if answer.get("succeeded", True) else self.txn.failure
+        ops = self.txn.success if reply.get("succeeded", True) else self.txn.failure
         return any(
             op["op"] == "put" or (op["op"] == "delete" and response["deleted"] > 0)
-            for op, response in zip(ops, answer["responses"], strict=False)
+            for op, response in zip(ops, reply["responses"], strict=False)
         )
 
 
@@ -270,16 +270,16 @@ class StoreReplay:
         self, request: TxnOperation, held: bool, responses: Sequence[dict[str, object]], revision: int
     ) -> bool:
         operation = request.operation
-        answer = operation.response
+        reply = operation.response
         ops = request.txn.success if held else request.txn.failure
-        given = answer.get("responses", ())
+        given = reply.get("responses", ())
         if (
-            answer.get("succeeded", True) == held
+            reply.get("succeeded", True) == held
             and len(given) == len(ops)
             and all(map(same_response, ops, responses, given))
         ):
             return True
-        expected = truncate(responses) if answer.get("succeeded", True) == held else f"held: {held}"
+        expected = truncate(responses) if reply.get("succeeded", True) == held else f"held: {held}"
         message = f"{truncate(describe(operation), 600)}; the model returns {expected}"
         around = [self.writers[each] for each in (revision, revision - 1) if each in self.writers]
         self._fail(revision, "wrong response", message, operation, *around)

@@ -39,15 +39,15 @@ class DatabaseModel:
         is_observation = operation.f in OBSERVATIONS
         if is_observation and not operation.is_ok:
             return None
-        request, answer = operation.request or {}, operation.response
+        request, reply = operation.request or {}, operation.response
         if operation.f == "list":
-            answer = answer.get(self._name)
-        is_refused = operation.is_ok and answer in (EXISTS, MISSING)
+            reply = reply.get(self._name)
+        is_refused = operation.is_ok and reply in (EXISTS, MISSING)
         return Call(
             operation=operation,
             f=operation.f,
             request=request,
-            response=answer,
+            response=reply,
             revision=None,
             rank=None,
             has_response=operation.is_ok,
@@ -57,9 +57,9 @@ class DatabaseModel:
 
     def step(self, state: DatabaseState, call: Call) -> Hashable | None:
         """Return the state after a call; None if the call cannot have had its result."""
-        after, answer = _execute(state, call.f, call.request)
+        after, reply = _execute(state, call.f, call.request)
         if call.has_response:
-            return after if answer == call.response else None
+            return after if reply == call.response else None
         return after if after != state else None
 
 

@@ -56,7 +56,7 @@ def write_rank(revision: int | None) -> int | None:
 
 
 def register_call(operation: Operation) -> Call | None:
-    """Convert a register operation to a call; None for a serializable or unanswered read."""
+    """Convert a register operation to a call; None for a read that is serializable or got no response."""
     unknown = operation.type == INFO
     if operation.f == "read" and (unknown or operation.serializable):
         return None

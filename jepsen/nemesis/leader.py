@@ -12,7 +12,7 @@ MOVE_TIMEOUT_S = 3.0
 
 
 class MoveLeader(Nemesis):
-    """Asks the leader to transfer leadership to a random other member."""
+    """Transfers the leadership to a random other member."""
 
     name = "leader"
 

@@ -34,7 +34,7 @@ class LostDisk(Nemesis):
 
     def _restart_or_replace(self, node: NodeProcess) -> str:
         if self.cluster.leader() is None:
-            # A lost disk cannot be told from a new one until there is a leader to ask.
+            # Only a leader can distinguish a lost disk from a new one.
             self.cluster.wait_leader(PEERS_TIMEOUT_S)
         node.start(wait=False)
         served = wait_serving_or_exited(node)

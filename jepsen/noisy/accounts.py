@@ -77,13 +77,13 @@ def set_up(root: EtcdClient) -> None:
 
 
 def create_database(root: EtcdClient, name: str, schema: str) -> None:
-    """Create a database with one table; raises Refused."""
+    """Create a database with one table; raises RpcFailed."""
     root.call(sql.CreateDatabaseRequest(name=name, if_absent=True), TIMEOUT_S)
     execute(root, name, schema)
 
 
 def execute(client: EtcdClient, database: str, statement: str) -> None:
-    """Run one writing statement; raises Refused, also for an error of SQLite."""
+    """Run one writing statement; raises RpcFailed, also for an error of SQLite."""
     request = sql.ExecuteRequest(database=database, statements=[sql.Statement(sql=statement)])
     response = client.call(request, TIMEOUT_S)
     if response.HasField("error"):

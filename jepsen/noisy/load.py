@@ -66,7 +66,7 @@ class Load:
         return response
 
     def serve(self) -> None:
-        """Run until the suite says FINISH, and record the phases that it announces.
+        """Run until the suite sends FINISH, and record the phases that it announces.
 
         The response to an announcement is the scheduler's longest lag since the previous one, in
         milliseconds. The scheduler never waits for a server, so its lag is the machine's.

@@ -89,12 +89,12 @@ def _longest_gap_s(successes_ns: Sequence[int], start_ns: int, stop_ns: int) -> 
 
 
 def _recovery_s(operations: Sequence[Operation], stop_ns: int) -> float | None:
-    answered = [
+    responded_ns = [
         each.completion.time_ns
         for each in operations
         if each.is_ok and each.completion is not None and each.invocation.time_ns >= stop_ns
     ]
-    return _seconds(min(answered) - stop_ns) if answered else None
+    return _seconds(min(responded_ns) - stop_ns) if responded_ns else None
 
 
 def _seconds(nanoseconds: int) -> float:

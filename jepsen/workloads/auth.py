@@ -203,8 +203,8 @@ class AuthWorkload(Workload):
         request = read_request(keys) if reads else write_request(keys, value["value"], session.random)
 
         def call(client: EtcdClient) -> dict[str, Any]:
-            asked = node.client if user == ROOT else client
-            return {"values": values_of(asked.call(request, TIMEOUT_S, token=text))}
+            caller = node.client if user == ROOT else client
+            return {"values": values_of(caller.call(request, TIMEOUT_S, token=text))}
 
         f = "read" if reads else "write"
         return _perform_deniable(session, f, keys, value, call, reads_only=reads, node=node)
@@ -219,8 +219,8 @@ class AuthWorkload(Workload):
         value = {"token": "forged" if forged else "none", "range": keys, "value": number}
 
         def call(client: EtcdClient) -> dict[str, Any]:
-            answer = client.call(request, TIMEOUT_S, token=FORGED if forged else "")
-            return {"values": values_of(answer)}
+            response = client.call(request, TIMEOUT_S, token=FORGED if forged else "")
+            return {"values": values_of(response)}
 
         _perform_deniable(session, "intrude", keys, value, call, reads_only=reads)
 

@@ -65,7 +65,7 @@ class Databases(Workload):
             _perform(session, "swap", name, None, value=serial)
 
     def _drop_on_a_stale_member(self, session: Session) -> None:
-        """If a member serves no reads, ask it to drop a database that it cannot know of.
+        """If a member serves no reads, send it a request to drop a database that it cannot know of.
 
         Every second phase has no other create, drop or quota request. A deposed leader serves these
         one at a time, and the first that it proposes blocks the rest, which would hide a wrong
@@ -117,8 +117,8 @@ def _perform(session: Session, f: str, name: str, node: NodeProcess | None, **re
             return Reply(OUTCOME_BY_CODE[error.code])
 
     key, reads_only = None if f == "list" else name, f in {"list", "read"}
-    answer = session.perform(f, call, key=key, value=request, reads_only=reads_only, node=node)
-    return answer is not None
+    response = session.perform(f, call, key=key, value=request, reads_only=reads_only, node=node)
+    return response is not None
 
 
 def _manage(kind: Any, _session: Session, client: EtcdClient, name: str, **fields: Any) -> str:

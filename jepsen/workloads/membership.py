@@ -50,11 +50,11 @@ class Members(Workload):
             self._list(session)
 
     def _list(self, session: Session) -> Reply | None:
-        answer = _list(session)
-        if answer is not None:
-            peers = [member["peer"] for member in answer.value]
+        response = _list(session)
+        if response is not None:
+            peers = [member["peer"] for member in response.value]
             self._known = [peer for peer in peers if peer.startswith(f"http://{UNUSED_ADDRESS_PREFIX}")]
-        return answer
+        return response
 
     def close(self, session: Session) -> None:
         session.retry_until(lambda: self._list(session) is not None, within_s=SETUP_TIMEOUT_S)
@@ -92,7 +92,7 @@ def _remove(session: Session, peer: str) -> None:
         try:
             member_ids = [member.ID for member in _members(client) if peer in member.peerURLs]
         except RpcFailed as error:
-            raise Aborted(f"not asked for: {error}") from error
+            raise Aborted(f"not requested: {error}") from error
         if not member_ids:
             raise Aborted("not a member")
         client.call(rpc.MemberRemoveRequest(ID=member_ids[0]), TIMEOUT_S)

@@ -87,10 +87,10 @@ class SharedDatabase:
             database=self.name, statements=statements, idempotency_key=key, expected_version=expected_version
         )
 
-        def ask(asked: EtcdClient) -> Any:
-            return asked.call(request, TIMEOUT_S)
+        def send(member: EtcdClient) -> Any:
+            return member.call(request, TIMEOUT_S)
 
-        response = _retry_until_known(session, client, ask) if key else ask(client)
+        response = _retry_until_known(session, client, send) if key else send(client)
         _raise_on_error(response)
         self._newest = max(self._newest, response.version)
         return [_rows(result.rows) for result in response.results]
@@ -174,7 +174,7 @@ def _retry_until_known(session: Session, client: EtcdClient, send: Callable[[Etc
             final = not refused or response.error.name == VERSION_CONFLICT
             if final if unknown is not None else refused or not discards_response:
                 return response
-            unknown = unknown or RpcFailed("UNKNOWN", "the answer was thrown away")
+            unknown = unknown or RpcFailed("UNKNOWN", "the response was discarded")
         except RpcFailed as error:
             if unknown is None and classify(error) == FAIL:
                 raise

@@ -51,8 +51,8 @@ def test_a_server_that_fails_to_start_is_reported_and_fails_the_command(
 
 
 def test_an_interrupted_run_reports_its_partial_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = iter([(0.3, 0.4)])
-    monkeypatch.setattr(command, "cold_start_s", lambda _: next(answers))
+    timings = iter([(0.3, 0.4)])
+    monkeypatch.setattr(command, "cold_start_s", lambda _: next(timings))
     with pytest.raises(StopIteration):
         run(tmp_path, "--only=start", "--products=dqlite,etcd")
     assert written(tmp_path)["cold_start_s"] == {"dqlite": [0.3], "etcd": []}

@@ -14,7 +14,7 @@ from harness.processes import Cluster
 from tests.kit.requirements import ETCD
 
 KEYS = 1100  # three pages
-ASKED = "/etcdserverpb.KV/Range"
+RANGE_METHOD = "/etcdserverpb.KV/Range"
 
 
 @pytest.mark.process
@@ -65,5 +65,5 @@ def test_an_error_response_fails_the_measurement() -> None:
         with BlockingGrpcClient(server.address.client, 30.0) as caller:
             future = rpc.RangeRequest(key=b"key", revision=1_000_000).SerializeToString()
             with pytest.raises(CannotMeasure, match="an error after 0 bytes"):
-                caller.call(ASKED, future)
-            assert caller.call(ASKED, rpc.RangeRequest(key=b"key").SerializeToString()).messages
+                caller.call(RANGE_METHOD, future)
+            assert caller.call(RANGE_METHOD, rpc.RangeRequest(key=b"key").SerializeToString()).messages

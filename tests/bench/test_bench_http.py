@@ -19,10 +19,10 @@ def test_a_load_is_compared_with_etcd_puts_or_shown_as_failed() -> None:
         "etcd_version": "3.7.3",
         "over_http": {PEER: puts, inserts: half},
         "others_percent": 7,
-        "failed": [f"{inserts}, round 1: no answer"],
+        "failed": [f"{inserts}, round 1: no response"],
     }
     text = markdown(results)
     assert f"| {PEER} | 1,000 | 1.00 | 100 | 1.00 | 0.5 |" in text
     assert f"| {inserts} | 500 (1 of 2 failed) | 0.50 | 250 (1 of 2 failed) | 2.50 |" in text
     assert "took 7 %" in text
-    assert text.endswith(f"- {inserts}, round 1: no answer\n")
+    assert text.endswith(f"- {inserts}, round 1: no response\n")

@@ -33,8 +33,8 @@ SS_OUTPUT = """\
 """
 
 
-def member(answer: bytes = b"") -> ServerProcess:
-    client = SimpleNamespace(raw=lambda path, message: answer)
+def member(response: bytes = b"") -> ServerProcess:
+    client = SimpleNamespace(raw=lambda path, message: response)
     address = SimpleNamespace(client="127.0.0.1:1")
     return cast("ServerProcess", SimpleNamespace(name="n1", client=client, address=address))
 
@@ -82,8 +82,8 @@ def test_a_missing_ss_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
 
 def test_trailers_only_reads_are_errors_despite_http_200() -> None:
     message = encode_request("range", b"k", b"")
-    answered = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=100 * 300, latencies_s=[])
-    assert h2load.count_failures(member(b"x" * 295), "range", message, answered) == 0
+    result = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=100 * 300, latencies_s=[])
+    assert h2load.count_failures(member(b"x" * 295), "range", message, result) == 0
     some = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=60 * 300, latencies_s=[])
     assert h2load.count_failures(member(b"x" * 295), "range", message, some) == 40
 
@@ -188,10 +188,10 @@ def test_updates_compare_the_revision_of_the_last_response(monkeypatch: pytest.M
 
     key, revision = compared(1)
     assert revision == 5
-    answer = rpc.TxnResponse(header=rpc.ResponseHeader(revision=9), succeeded=True)
-    assert updates.is_success(1, answer.SerializeToString())
+    response = rpc.TxnResponse(header=rpc.ResponseHeader(revision=9), succeeded=True)
+    assert updates.is_success(1, response.SerializeToString())
     others = [compared(stream) for stream in range(3, 2 * KEY_COUNT + 1, 2)]
     assert {revision for _, revision in others} == {5}
     assert compared(1) == (key, 9)
-    answer.succeeded = False
-    assert not updates.is_success(1, answer.SerializeToString())
+    response.succeeded = False
+    assert not updates.is_success(1, response.SerializeToString())

@@ -89,7 +89,7 @@ def test_a_watch_that_the_server_ends_is_a_failure(data: bytes) -> None:
     assert client.failure
 
 
-def answer(stream: int) -> bytes:
+def response(stream: int) -> bytes:
     return frame(DATA, 0, stream, with_grpc_prefix(b"")) + frame(HEADERS, END_STREAM, stream, b"\x88")
 
 
@@ -98,7 +98,7 @@ def test_undelivered_puts_are_limited_to_the_concurrency() -> None:
         writer, transport = PacedWriter(b"", TimestampedPutGenerator(1), 4), Transport()
         writer.connection_made(transport)  # type: ignore[arg-type]
         seen = [writer.sent]
-        writer.data_received(b"".join(answer(stream) for stream in (1, 3, 5)))
+        writer.data_received(b"".join(response(stream) for stream in (1, 3, 5)))
         seen.append(writer.sent)  # acknowledged, but not yet delivered to the watchers
         writer.release(2)
         seen.append(writer.sent)
@@ -127,7 +127,7 @@ def test_a_trailers_only_response_is_an_error() -> None:
         load, transport = LoadConnection(b"", RequestGenerator("put", 1), 2), Transport()
         load.recording = True
         load.connection_made(transport)  # type: ignore[arg-type]
-        load.data_received(answer(1) + frame(HEADERS, END_STREAM, 3, b"\x88"))
+        load.data_received(response(1) + frame(HEADERS, END_STREAM, 3, b"\x88"))
         return len(load.latencies), load.errors
 
     assert asyncio.run(scene()) == (1, 1)

@@ -21,7 +21,7 @@ class HistoryBuilder:
         self,
         f: str,
         request: Any = None,
-        answer: Any = None,
+        response: Any = None,
         *,
         key: str | None = None,
         kind: str = OK,
@@ -31,7 +31,7 @@ class HistoryBuilder:
     ) -> None:
         self._process += 1
         who = self._process if process is None else process
-        for event_type, value in ((INVOKE, request), (kind, answer)):
+        for event_type, value in ((INVOKE, request), (kind, response)):
             index = len(self.events)
             at_ns = int(self.now_s * SECOND_NS)
             more = extra if event_type == kind else {}

@@ -49,7 +49,7 @@ class Server:
             text=True,
         )
 
-    def ask(self, what: str) -> float:
+    def query(self, what: str) -> float:
         """Return a reading."""
         written, read = self._pipes()
         written.write(what + "\n")
@@ -78,7 +78,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 def ahead_s(server: Server, way: str) -> tuple[float, float]:
     """Return a lower and an upper bound on the offset of the process's wall clock."""
     before_s = time.time()
-    shown_s = server.ask(way)
+    shown_s = server.query(way)
     return shown_s - time.time(), shown_s - before_s
 
 
@@ -95,7 +95,7 @@ def test_the_clock_is_true_until_it_is_set(server: Server, way: str) -> None:
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("offset_s", [-DAY_S, -2.5, 3600.0])
 def test_a_jump_is_seen_at_once_by_a_running_process(server: Server, way: str, offset_s: float) -> None:
-    server.ask(way)
+    server.query(way)
     server.clock.jump(offset_s)
     assert_ahead(server, way, offset_s)
     server.clock.jump(0)
@@ -105,7 +105,7 @@ def test_a_jump_is_seen_at_once_by_a_running_process(server: Server, way: str, o
 def test_the_monotonic_clock_stays_true(server: Server) -> None:
     server.clock.jump(DAY_S)
     before_s = time.monotonic()
-    shown_s = server.ask("monotonic")
+    shown_s = server.query("monotonic")
     assert before_s <= shown_s <= time.monotonic()
 
 
@@ -115,9 +115,9 @@ def test_a_drift_continues_from_the_current_reading(server: Server, speed: float
     began_s = time.time()
     server.clock.drift(speed)
     set_s = time.time()
-    server.ask("waits")
+    server.query("waits")
     before_s = time.time()
-    shown_s = server.ask("time")
+    shown_s = server.query("time")
     after_s = time.time()
     ran = sorted([(before_s - set_s) * speed, (after_s - began_s) * speed])
     assert began_s + 100.0 + ran[0] - 0.001 <= shown_s <= set_s + 100.0 + ran[1] + 0.001
@@ -128,7 +128,7 @@ def test_a_drift_continues_from_the_current_reading(server: Server, speed: float
 def test_waits_last_as_long_as_they_should(server: Server, offset_s: float) -> None:
     server.clock.jump(offset_s)
     began_s = time.monotonic()
-    waited_s = server.ask("waits")
+    waited_s = server.query("waits")
     assert 0.1 <= waited_s <= time.monotonic() - began_s
 
 

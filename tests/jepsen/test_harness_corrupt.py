@@ -75,16 +75,16 @@ def test_only_bytes_that_were_written_are_changed(tmp_path: Path) -> None:
     member = Member(tmp_path)
     nemesis = nemesis_of(FlippedBits, member, 1)
     for _ in range(40):
-        told = nemesis.start()
+        detail = nemesis.start()
         places = member.flips().get("raft/1.seg", [])
         assert all(place < LOG_BYTES for place in places)
-        if told["kind"] == "end of the log":
+        if detail["kind"] == "end of the log":
             assert all(place >= LOG_BYTES - END_BYTES for place in places)
 
 
 def test_corrupt_db_damages_only_database_files(tmp_path: Path) -> None:
     member = Member(tmp_path)
     nemesis = nemesis_of(FlippedDatabaseBits, member, 1)
-    told = nemesis.start()
-    assert told["kind"] == "database"
+    detail = nemesis.start()
+    assert detail["kind"] == "database"
     assert set(member.flips()) == {"db/1/a.sqlite"}

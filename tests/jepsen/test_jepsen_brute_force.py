@@ -22,7 +22,7 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
     """Return a few overlapping operations with random, possibly impossible responses."""
     moments = sorted((rng.random(), number) for number in range(count) for _ in range(2))
     kinds = [rng.choice(["read", "write", "cas"]) for _ in range(count)]
-    asked: list[Any] = [
+    requests: list[Any] = [
         {"read": None, "write": rng.randrange(3), "cas": [rng.randrange(3), rng.randrange(3)]}[kind] for kind in kinds
     ]
     events: list[Event] = []
@@ -31,10 +31,10 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
         f, index = kinds[number], len(events)
         if number not in begun:
             begun.add(number)
-            events.append(Event(index, index, INVOKE, number, f, "x", asked[number]))
+            events.append(Event(index, index, INVOKE, number, f, "x", requests[number]))
             continue
         outcome = rng.choices([OK, INFO, FAIL], [8, 3, 1])[0]
-        value, extra = asked[number], {}
+        value, extra = requests[number], {}
         if f == "read":
             value = rng.choice([None, 0, 1, 2])
         if f == "cas":
@@ -48,13 +48,13 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
 
 def possible(operations: list[Operation]) -> bool:
     """Return whether the successful operations and some unknown ones have a legal order."""
-    answered = [each for each in operations if each.is_ok]
+    succeeded = [each for each in operations if each.is_ok]
     unknown = [each for each in operations if each.type == INFO and each.f != "read"]
     return any(
         legal(order)
         for count in range(len(unknown) + 1)
         for chosen in combinations(unknown, count)
-        for order in permutations([*answered, *chosen])
+        for order in permutations([*succeeded, *chosen])
     )
 
 
@@ -156,12 +156,12 @@ def random_store(rng: random.Random) -> list[Operation]:
     """Return a few operations of a correct store, in which one response may be corrupted."""
     weather = FaultRates(unknown=0.35, refused=0.05, pause=0.1)
     events = simulate(rng, whole_store(rng, 6, keys=2), clients=4, weather=weather)
-    answered = [event for event in events if event.type == OK]
-    if answered and rng.random() < 0.8:
-        event = rng.choice(answered)
+    succeeded = [event for event in events if event.type == OK]
+    if succeeded and rng.random() < 0.8:
+        event = rng.choice(succeeded)
         extra = {"revision": max(1, event.extra["revision"] + rng.choice([-1, 1]))}
         spoilt = replace(event, extra=extra)
-        donors = [each for each in answered if each.f == event.f and each is not event]
+        donors = [each for each in succeeded if each.f == event.f and each is not event]
         if donors and rng.random() < 0.5:
             spoilt = replace(event, value=rng.choice(donors).value)
         events[event.index] = spoilt
@@ -169,13 +169,13 @@ def random_store(rng: random.Random) -> list[Operation]:
 
 
 def possible_store(operations: list[Operation]) -> bool:
-    answered = [each for each in operations if each.is_ok]
+    succeeded = [each for each in operations if each.is_ok]
     unknown = [each for each in operations if each.type == INFO and each.f != "range"]
     return any(
         legal_store(order)
         for count in range(len(unknown) + 1)
         for chosen in combinations(unknown, count)
-        for order in permutations([*answered, *chosen])
+        for order in permutations([*succeeded, *chosen])
     )
 
 

@@ -23,27 +23,27 @@ class Registers:
         self.rows: dict[str, tuple[Any, int]] = {}
         self.revision = 1
 
-    def run(self, asked: Micro) -> SimResult:
-        self.revision += any(name == "w" for name, _, _ in asked)
-        answer: Micro = []
+    def run(self, request: Micro) -> SimResult:
+        self.revision += any(name == "w" for name, _, _ in request)
+        response: Micro = []
         mods: list[int | None] = []
-        for name, key, value in asked:
+        for name, key, value in request:
             if name == "w":
                 self.rows[key] = (value, self.revision)
             found, mod = self.rows.get(key, (None, 0))
-            answer.append([name, key, found])
+            response.append([name, key, found])
             mods.append(mod if name == "r" else None)
-        return answer, {"revision": self.revision, "mod_revisions": mods}
+        return response, {"revision": self.revision, "mod_revisions": mods}
 
 
 def transactions(rng: random.Random) -> Iterator[SimRequest]:
     store = Registers()
     values = iter(range(100))
     for _ in range(5):
-        asked: Micro = []
+        request: Micro = []
         for key in rng.sample("wxyz", rng.randint(1, 4)):
-            asked.append(["w", key, next(values)] if rng.random() < 0.5 else ["r", key, None])
-        yield SimRequest("txn", asked, lambda asked=asked: store.run(asked))
+            request.append(["w", key, next(values)] if rng.random() < 0.5 else ["r", key, None])
+        yield SimRequest("txn", request, lambda request=request: store.run(request))
 
 
 def random_transactions(rng: random.Random) -> list[Operation]:
@@ -80,13 +80,13 @@ def show(event: Event, place: int, version: tuple[Any, int]) -> Event:
 
 
 def possible(operations: list[Operation]) -> bool:
-    answered = [each for each in operations if each.is_ok]
+    succeeded = [each for each in operations if each.is_ok]
     unknown = [each for each in operations if each.type == INFO]
     return any(
         legal(order)
         for count in range(len(unknown) + 1)
         for chosen in combinations(unknown, count)
-        for order in permutations([*answered, *chosen])
+        for order in permutations([*succeeded, *chosen])
     )
 
 
@@ -96,8 +96,8 @@ def legal(order: tuple[Operation, ...]) -> bool:
     for place, each in enumerate(order):
         if any(later.end < each.start for later in order[place + 1 :]):
             return False
-        answer, _ = store.run(each.request)
-        if each.is_ok and answer != each.response:
+        response, _ = store.run(each.request)
+        if each.is_ok and response != each.response:
             return False
     return True
 

@@ -35,8 +35,8 @@ def together(*texts: str, outcomes: dict[int, str] | None = None, **extras: Any)
     """Return a history in which all transactions overlap."""
     events: list[Event] = []
     for process, text in enumerate(texts):
-        asked = [[name, key, None if name == "r" else value] for name, key, value in micro(text)]
-        events.append(Event(len(events), len(events), INVOKE, process, "txn", None, asked))
+        request = [[name, key, None if name == "r" else value] for name, key, value in micro(text)]
+        events.append(Event(len(events), len(events), INVOKE, process, "txn", None, request))
     for process, text in enumerate(texts):
         kind = (outcomes or {}).get(process, OK)
         value = micro(text) if kind == OK else None
@@ -125,14 +125,14 @@ class Lists:
     def __init__(self) -> None:
         self.lists: dict[str, list[int]] = {}
 
-    def run(self, asked: Micro) -> SimResult:
-        answer = []
-        for name, key, value in asked:
+    def run(self, request: Micro) -> SimResult:
+        response = []
+        for name, key, value in request:
             values = self.lists.setdefault(key, [])
             if name == "append":
                 values.append(value)
-            answer.append([name, key, list(values) if name == "r" else value])
-        return answer, {}
+            response.append([name, key, list(values) if name == "r" else value])
+        return response, {}
 
 
 class Registers:
@@ -140,29 +140,29 @@ class Registers:
         self.rows: dict[str, tuple[int, int]] = {}
         self.revision = 1
 
-    def run(self, asked: Micro) -> SimResult:
-        answer, revisions = [], []
-        revision = self.revision + any(name == "w" for name, _, _ in asked)
-        for name, key, value in asked:
+    def run(self, request: Micro) -> SimResult:
+        response, revisions = [], []
+        revision = self.revision + any(name == "w" for name, _, _ in request)
+        for name, key, value in request:
             if name == "w":
                 self.rows[key] = (value, revision)
             found, mod = self.rows.get(key, (None, 0))
-            answer.append([name, key, found])
+            response.append([name, key, found])
             revisions.append(mod if name == "r" else None)
         self.revision = revision
-        return answer, {"revision": revision, "mod_revisions": revisions}
+        return response, {"revision": revision, "mod_revisions": revisions}
 
 
 def transactions(rng: random.Random, count: int, store: Any, write: str) -> Iterator[SimRequest]:
     fresh = iter(range(1 << 60))
     for number in range(count):
-        asked: Micro = []
+        request: Micro = []
         for key in rng.sample(range(4), rng.randint(1, 4)):
             name = write if rng.random() < 0.5 else "r"
             # Rotate the keys, so that lists stay short.
             key_name = f"{number // 200}.{key}"
-            asked.append([name, key_name, next(fresh) if name == write else None])
-        yield SimRequest("txn", asked, lambda asked=asked: store.run(asked))
+            request.append([name, key_name, next(fresh) if name == write else None])
+        yield SimRequest("txn", request, lambda request=request: store.run(request))
 
 
 KINDS: dict[str, tuple[Callable[[], Any], str, Callable[..., Result]]] = {

@@ -13,7 +13,7 @@ from tests.jepsen.history_builder import HistoryBuilder
 A, B, C = (["a", 1], ["b", 2]), (["a", 3],), (["b", 4],)
 
 
-def told(*feed: Any, whole: bool = True, after: str = OK) -> Any:
+def check_delivered(*feed: Any, whole: bool = True, after: str = OK) -> Any:
     """Check ``feed`` against three writes, the third of which has the outcome ``after``."""
     log = HistoryBuilder()
     for elements, kind in ((A, OK), (B, OK), (C, after)):
@@ -25,10 +25,10 @@ def told(*feed: Any, whole: bool = True, after: str = OK) -> Any:
 
 
 def test_a_complete_ordered_feed_is_valid() -> None:
-    assert told(A, B, C).valid is True
-    assert told(A, B, C, after=INFO).valid is True
-    assert told(A, B, after=INFO).valid is True
-    assert told(A, B, after=FAIL).valid is True
+    assert check_delivered(A, B, C).valid is True
+    assert check_delivered(A, B, C, after=INFO).valid is True
+    assert check_delivered(A, B, after=INFO).valid is True
+    assert check_delivered(A, B, after=FAIL).valid is True
 
 
 @pytest.mark.parametrize(
@@ -44,9 +44,9 @@ def test_a_complete_ordered_feed_is_valid() -> None:
     ],
 )
 def test_each_feed_anomaly_is_reported_by_kind(feed: Any, after: str, kind: str) -> None:
-    assert kind in told(*feed, after=after).kinds()
+    assert kind in check_delivered(*feed, after=after).kinds()
 
 
 def test_a_feed_that_was_not_read_to_its_end_proves_nothing() -> None:
-    assert told(A, whole=False).valid == "unknown"
+    assert check_delivered(A, whole=False).valid == "unknown"
     assert check_feed([]).valid == "unknown"

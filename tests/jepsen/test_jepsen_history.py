@@ -30,9 +30,9 @@ def ticking() -> int:
 def write(path: Path) -> HistoryWriter:
     ticking.now = 100  # type: ignore[attr-defined]
     with HistoryWriter(str(path), clock_ns=ticking) as history:
-        asked = history.invoke(3, "cas", key="k", value=[1, 2], node="n1")
+        invocation = history.invoke(3, "cas", key="k", value=[1, 2], node="n1")
         history.nemesis("start", "kill", ["n2"])
-        history.complete(asked, OK, [1, 2], extra={"revision": 7, "succeeded": True})
+        history.complete(invocation, OK, [1, 2], extra={"revision": 7, "succeeded": True})
         history.invoke(4, "txn", value=[["r", "x", None]])
         lost = history.invoke(5, "read", key="k", extra={"serializable": True})
         history.complete(lost, INFO, error="timed out")
@@ -51,10 +51,10 @@ def test_what_was_recorded_is_read_back(tmp_path: Path) -> None:
 
 
 def test_pairing_matches_invocations_with_completions(tmp_path: Path) -> None:
-    swap, unanswered, lost = pair_events(write(tmp_path / "h").events)
+    swap, pending, lost = pair_events(write(tmp_path / "h").events)
     assert (swap.type, swap.revision, swap.node, swap.start, swap.end) == (OK, 7, "n1", 0, 2)
-    assert unanswered.type == lost.type == INFO
-    assert unanswered.end == lost.end == NEVER
+    assert pending.type == lost.type == INFO
+    assert pending.end == lost.end == NEVER
     assert lost.serializable
 
 

@@ -100,9 +100,9 @@ def test_revisions_order_what_values_alone_would_allow() -> None:
 
 
 def test_revisions_order_operations_of_different_keys_too() -> None:
-    told = [("a", "write", 3), ("b", "read", 2)]
+    observed = [("a", "write", 3), ("b", "read", 2)]
     events = []
-    for process, (key, f, revision) in enumerate(told):
+    for process, (key, f, revision) in enumerate(observed):
         value = 1 if f == "write" else None
         extra = {"revision": revision, "mod_revision": 0}
         index = len(events)
@@ -195,8 +195,8 @@ def members(*lines: Line) -> bool | str:
 
 def test_membership_changes_are_linearizable() -> None:
     def listed(*names: str) -> list[Line]:
-        answer = [{"peer": name, "learner": False} for name in names]
-        return [(INVOKE, 9, "list", None), (OK, 9, "list", answer)]
+        response = [{"peer": name, "learner": False} for name in names]
+        return [(INVOKE, 9, "list", None), (OK, 9, "list", response)]
 
     add: list[Line] = [
         (INVOKE, 0, "add", {"peer": "d", "learner": False}), (OK, 0, "add", None),
@@ -214,14 +214,14 @@ def unknown_changes(count: int) -> list[Line]:
     """Return ``count`` changes of unknown outcome, each to a member that no list shows."""
     lines: list[Line] = []
     for number in range(count):
-        asked = {"peer": f"lost{number}", "learner": True}
-        lines += [(INVOKE, 100 + number, "add", asked), (INFO, 100 + number, "add", asked)]
+        request = {"peer": f"lost{number}", "learner": True}
+        lines += [(INVOKE, 100 + number, "add", request), (INFO, 100 + number, "add", request)]
     return lines
 
 
 def listed(process: int, *names: str) -> list[Line]:
-    answer = [{"peer": name, "learner": True} for name in names]
-    return [(INVOKE, process, "list", None), (OK, process, "list", answer)]
+    response = [{"peer": name, "learner": True} for name in names]
+    return [(INVOKE, process, "list", None), (OK, process, "list", response)]
 
 
 def test_changes_to_unobserved_members_do_not_explode() -> None:
@@ -247,9 +247,9 @@ def changing_members(rng: random.Random, *, lies: bool) -> list[Line]:
     for number in range(12):
         peer = rng.choice("bcd")
         change = "remove" if peer in present else "add"
-        asked = {"peer": peer, "learner": True}
+        request = {"peer": peer, "learner": True}
         outcome = rng.choice([OK, INFO, INFO, FAIL])
-        lines += [(INVOKE, number + 1, change, asked), (outcome, number + 1, change, asked)]
+        lines += [(INVOKE, number + 1, change, request), (outcome, number + 1, change, request)]
         if outcome == OK or (outcome == INFO and rng.random() < 0.3):
             present ^= {peer}
         if number in lists:

@@ -46,7 +46,7 @@ class ScriptedMatrix:
     """A matrix whose cells run a script that reports a prescribed verdict."""
 
     def __init__(self, folder: Path) -> None:
-        self.said: list[str] = []
+        self.logged: list[str] = []
         self.options = Options(workload="", time_limit_s=60.0)
         self.directory = folder / "matrix" / "dqlite-c1"
         self.directory.mkdir(parents=True)
@@ -54,7 +54,7 @@ class ScriptedMatrix:
     def run(self, verdicts: dict[str, str], **more: Any) -> list[dict[str, Any]]:
         (self.directory / "verdicts").write_text(json.dumps(verdicts))
         fields = {"resume": True, "again_failed": False, **more}
-        fields.setdefault("log", self.said.append)
+        fields.setdefault("log", self.logged.append)
         matrix = Matrix(self.options, len(CELLS), commit="c1", **fields)
         return matrix.run(CELLS)
 
@@ -150,7 +150,7 @@ def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
 def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: ScriptedMatrix) -> None:
     (bench.directory / "verdicts").write_text(json.dumps({"kv": "valid", "set": "valid"}))
     bench.directory.rename(bench.directory.with_name("dqlite-c2"))
-    matrix = Matrix(bench.options, 1, True, False, bench.said.append, commit="c2")
+    matrix = Matrix(bench.options, 1, True, False, bench.logged.append, commit="c2")
     assert verdicts_of(matrix.run(CELLS)) == ["failed"] * 3
 
 

@@ -30,8 +30,8 @@ def login(log: HistoryBuilder, version: int, outcome: str) -> None:
 
 
 def read(log: HistoryBuilder, outcome: str, values: tuple[int, ...] = (), version: int = 1, user: str = "u") -> None:
-    answer = {"outcome": outcome, "values": list(values)}
-    log.do("read", {"user": user, "range": "p/", "version": version}, answer)
+    response = {"outcome": outcome, "values": list(values)}
+    log.do("read", {"user": user, "range": "p/", "version": version}, response)
 
 
 def write(log: HistoryBuilder, value: int, outcome: str = DONE, kind: str = OK) -> None:

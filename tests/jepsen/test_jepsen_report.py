@@ -79,8 +79,8 @@ def test_plots_are_png_files(tmp_path: Path) -> None:
 
 
 def test_statistics_of_a_fault() -> None:
-    def operation(index: int, asked_s: float, told_s: float, kind: str) -> list[Event]:
-        times = ((index, asked_s, "invoke"), (index + 1, told_s, kind))
+    def operation(index: int, invoked_s: float, completed_s: float, kind: str) -> list[Event]:
+        times = ((index, invoked_s, "invoke"), (index + 1, completed_s, kind))
         return [Event(i, int(t * SECOND_NS), k, i // 2, "read") for i, t, k in times]
 
     def nemesis(index: int, at_s: float, f: str) -> Event:

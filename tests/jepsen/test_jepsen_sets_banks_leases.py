@@ -44,7 +44,7 @@ def test_an_element_that_no_read_could_see_is_only_counted() -> None:
     assert result.stats["never_read"] == 1
 
 
-def set_asks(rng: random.Random, count: int) -> Iterator[SimRequest]:
+def set_requests(rng: random.Random, count: int) -> Iterator[SimRequest]:
     elements: set[int] = set()
 
     def add(element: int) -> SimResult:
@@ -61,7 +61,7 @@ def set_asks(rng: random.Random, count: int) -> Iterator[SimRequest]:
 @pytest.mark.parametrize("seed", range(5))
 def test_a_generated_set_passes_until_a_known_element_is_taken_away(seed: int) -> None:
     rng = random.Random(seed)
-    events = simulate(rng, set_asks(rng, 400), weather=FaultRates(unknown=0.1))
+    events = simulate(rng, set_requests(rng, 400), weather=FaultRates(unknown=0.1))
     assert check_sets(pair_events(events)).valid is True
     reads = [place for place, e in enumerate(events) if e.type == OK and e.f == "read" and e.value]
     place = rng.choice(reads[len(reads) // 2 :])

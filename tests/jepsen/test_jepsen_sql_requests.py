@@ -27,9 +27,9 @@ COMMITTED = sql.TransactResponse(version=8)
 class ScriptedCluster:
     """A fake cluster, client and session that returns prescribed responses in order."""
 
-    def __init__(self, *answers: Any) -> None:
-        self._answers = list(answers)
-        self.asked: list[Any] = []
+    def __init__(self, *responses: Any) -> None:
+        self._responses = list(responses)
+        self.requests: list[Any] = []
         self.random = random.Random(0)
         self.stopping = threading.Event()
         self.stopping.set()
@@ -41,7 +41,7 @@ class ScriptedCluster:
         return self
 
     def call(self, request: Any, _timeout_s: float) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         return next(self)
 
     def transact(self, _timeout_s: float) -> ScriptedCluster:
@@ -57,17 +57,17 @@ class ScriptedCluster:
         return self
 
     def send(self, request: Any) -> None:
-        self.asked.append(request)
+        self.requests.append(request)
 
     def __next__(self) -> Any:
-        answer = self._answers.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        response = self._responses.pop(0)
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
 @pytest.fixture(autouse=True)
-def no_answer_is_thrown_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_response_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "DISCARDED_RESPONSE_SHARE", 0)
 
 
@@ -87,7 +87,7 @@ def transact(members: ScriptedCluster, key: str) -> None:
 def test_only_a_request_with_an_idempotency_key_is_retried_unchanged() -> None:
     members = ScriptedCluster(LOST, DONE)
     execute(members, "0:k")
-    assert members.asked[0] == members.asked[1]
+    assert members.requests[0] == members.requests[1]
     with pytest.raises(RpcFailed, match="timed out"):
         execute(ScriptedCluster(LOST, DONE), "")
 
@@ -95,9 +95,9 @@ def test_only_a_request_with_an_idempotency_key_is_retried_unchanged() -> None:
 def test_a_refused_statement_decides_nothing_while_the_first_request_may_be_under_way(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for answers in ([REFUSED], [LOST, CHANGED]):
+    for responses in ([REFUSED], [LOST, CHANGED]):
         with pytest.raises(StatementRefused):
-            execute(ScriptedCluster(*answers), "0:k")
+            execute(ScriptedCluster(*responses), "0:k")
     monkeypatch.setattr(requests, "RETRY_TIMEOUT_S", 0)
     with pytest.raises(RpcFailed, match="timed out"):
         execute(ScriptedCluster(LOST, REFUSED), "0:k")

@@ -12,14 +12,14 @@ from jepsen.history import INFO, INVOKE, OK, Event, pair_events
 def history(*lines: tuple[Any, ...]) -> list[Event]:
     """Build a sequential history from lines of (f, request, response, extra[, outcome])."""
     events: list[Event] = []
-    for process, (f, request, answer, extra, *outcome) in enumerate(lines):
-        asked = {"serializable": True} if f == "stale" else {}
+    for process, (f, request, response, extra, *outcome) in enumerate(lines):
+        request_extra = {"serializable": True} if f == "stale" else {}
         f = "read" if f == "stale" else f
         kind = outcome[0] if outcome else OK
         index = len(events)
-        events.append(Event(index, index, INVOKE, process, f, "x", request, extra=asked))
-        told = answer if kind == OK else None
-        events.append(Event(index + 1, index, kind, process, f, "x", told, extra=extra))
+        events.append(Event(index, index, INVOKE, process, f, "x", request, extra=request_extra))
+        recorded = response if kind == OK else None
+        events.append(Event(index + 1, index, kind, process, f, "x", recorded, extra=extra))
     return events
 
 

@@ -23,22 +23,22 @@ def history(path: Path) -> str:
         def at(second: float) -> None:
             now_ns[0] = round(second * SECOND_NS)
 
-        def ask(start_s: float, end_s: float, kind: str, error: str | None = None) -> None:
+        def record_read(start_s: float, end_s: float, kind: str, error: str | None = None) -> None:
             at(start_s)
-            asked = out.invoke(0, "read", key="x")
+            invocation = out.invoke(0, "read", key="x")
             at(end_s)
-            out.complete(asked, kind, 1 if kind == OK else None, error=error)
+            out.complete(invocation, kind, 1 if kind == OK else None, error=error)
 
-        ask(0.5, 0.6, OK)
+        record_read(0.5, 0.6, OK)
         at(1)
         out.nemesis("start", "kill-one")
-        ask(1.5, 1.6, OK)
-        ask(1.7, 1.8, FAIL, "NOT_FOUND: no such lease")
-        ask(1.9, 2.9, INFO, "UNAVAILABLE: gone")
+        record_read(1.5, 1.6, OK)
+        record_read(1.7, 1.8, FAIL, "NOT_FOUND: no such lease")
+        record_read(1.9, 2.9, INFO, "UNAVAILABLE: gone")
         at(3)
         out.nemesis("stop", "kill-one")
-        ask(3.1, 3.2, FAIL, "UNAVAILABLE: no leader")
-        ask(3.3, 3.5, OK)
+        record_read(3.1, 3.2, FAIL, "UNAVAILABLE: no leader")
+        record_read(3.3, 3.5, OK)
     return str(path)
 
 

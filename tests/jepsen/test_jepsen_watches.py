@@ -18,8 +18,8 @@ Response = dict[str, Any]
 def world(seed: int, count: int = 200, unknown: float = 0.05) -> tuple[list[Event], ReferenceStore]:
     """Return a history of writes, and the store that produced it."""
     rng = random.Random(seed)
-    asks = whole_store(rng, count)
-    events = simulate(rng, asks, weather=FaultRates(unknown=unknown))
+    requests = whole_store(rng, count)
+    events = simulate(rng, requests, weather=FaultRates(unknown=unknown))
     return events, store_behind(seed, count, unknown)
 
 
@@ -63,14 +63,14 @@ def response(kind: str, revision: int, events: list[Any]) -> Response:
 
 
 def watch(
-    events: list[Event], answers: list[Response], start: int, key: str = "k", end: str | None = "l",
+    events: list[Event], received: list[Response], start: int, key: str = "k", end: str | None = "l",
     *, prev_kv: bool = True, name: str = "w", extra: dict[str, Any] | None = None,
 ) -> list[Event]:  # fmt: skip
     request = {
         "watcher": name, "key": key, "range_end": end, "start_revision": start, "prev_kv": prev_kv,
         "progress_notify": True, "filters": [],
     }  # fmt: skip
-    value = {**request, "responses": answers}
+    value = {**request, "responses": received}
     who = 90_000 + len(events)
     began = Event(0, 0, INVOKE, who, "watch", None, request, "n1")
     ended = Event(0, 0, OK, who, "watch", None, value, "n1", extra=extra or {})
@@ -95,82 +95,82 @@ def test_watches_of_a_correct_store_pass(seed: int) -> None:
     assert result.stats["replayed"]
 
 
-def rows(answers: list[Response], kind: str = "events") -> list[int]:
-    return [place for place, each in enumerate(answers) if each["kind"] == kind]
+def rows(received: list[Response], kind: str = "events") -> list[int]:
+    return [place for place, each in enumerate(received) if each["kind"] == kind]
 
 
 def middle_of(places: list[int]) -> int:
     return places[len(places) // 2]
 
 
-def swap(answers: list[Response]) -> None:
-    place = next(p for p in rows(answers) if p > 20 and answers[p + 1]["kind"] == "events")
-    answers[place : place + 2] = answers[place : place + 2][::-1]
+def swap(received: list[Response]) -> None:
+    place = next(p for p in rows(received) if p > 20 and received[p + 1]["kind"] == "events")
+    received[place : place + 2] = received[place : place + 2][::-1]
 
 
-def drop(answers: list[Response]) -> None:
-    del answers[middle_of(rows(answers))]
+def drop(received: list[Response]) -> None:
+    del received[middle_of(rows(received))]
 
 
-def repeat(answers: list[Response]) -> None:
-    place = middle_of(rows(answers))
-    answers.insert(place, answers[place])
+def repeat(received: list[Response]) -> None:
+    place = middle_of(rows(received))
+    received.insert(place, received[place])
 
 
-def split(answers: list[Response]) -> None:
-    place = next(place for place in rows(answers) if len(answers[place]["events"]) > 1)
-    first, *others = answers[place]["events"]
-    halves = [{**answers[place], "events": half} for half in ([first], others)]
-    answers[place : place + 1] = halves
+def split(received: list[Response]) -> None:
+    place = next(place for place in rows(received) if len(received[place]["events"]) > 1)
+    first, *others = received[place]["events"]
+    halves = [{**received[place], "events": half} for half in ([first], others)]
+    received[place : place + 1] = halves
 
 
-def turn_around(answers: list[Response]) -> None:
-    place = next(place for place in rows(answers) if len(answers[place]["events"]) > 1)
-    answers[place] = {**answers[place], "events": answers[place]["events"][::-1]}
+def turn_around(received: list[Response]) -> None:
+    place = next(place for place in rows(received) if len(received[place]["events"]) > 1)
+    received[place] = {**received[place], "events": received[place]["events"][::-1]}
 
 
-def promise_too_much(answers: list[Response]) -> None:
-    place = middle_of(rows(answers))
-    revision = answers[place]["revision"]
-    answers.insert(place, response("progress", revision, []))
+def promise_too_much(received: list[Response]) -> None:
+    place = middle_of(rows(received))
+    revision = received[place]["revision"]
+    received.insert(place, response("progress", revision, []))
 
 
-def with_previous(answers: list[Response]) -> tuple[int, dict[str, Any]]:
+def with_previous(received: list[Response]) -> tuple[int, dict[str, Any]]:
     return next(
-        (place, answers[place]["events"][0]) for place in rows(answers) if answers[place]["events"][0]["prev_kv"]
+        (place, received[place]["events"][0]) for place in rows(received) if received[place]["events"][0]["prev_kv"]
     )
 
 
-def lose_previous(answers: list[Response]) -> None:
-    place, event = with_previous(answers)
-    answers[place]["events"] = [{**event, "prev_kv": None}, *answers[place]["events"][1:]]
+def lose_previous(received: list[Response]) -> None:
+    place, event = with_previous(received)
+    received[place]["events"] = [{**event, "prev_kv": None}, *received[place]["events"][1:]]
 
 
-def wrong_previous(answers: list[Response]) -> None:
-    place, event = with_previous(answers)
+def wrong_previous(received: list[Response]) -> None:
+    place, event = with_previous(received)
     wrong = {**event["prev_kv"], "value": "other"}
-    answers[place]["events"] = [{**event, "prev_kv": wrong}, *answers[place]["events"][1:]]
+    received[place]["events"] = [{**event, "prev_kv": wrong}, *received[place]["events"][1:]]
 
 
-def before_the_start(answers: list[Response]) -> None:
+def before_the_start(received: list[Response]) -> None:
     event = {"type": "delete", "kv": {"key": "k0", "mod_revision": 1}, "prev_kv": None}
-    answers.insert(1, response("events", 1, [event]))
+    received.insert(1, response("events", 1, [event]))
 
 
-def invent(answers: list[Response]) -> None:
-    place = middle_of(rows(answers))
-    event = answers[place]["events"][0]
+def invent(received: list[Response]) -> None:
+    place = middle_of(rows(received))
+    event = received[place]["events"][0]
     kv = {"key": "kx", "mod_revision": event["kv"]["mod_revision"]}
-    events = [*answers[place]["events"], {"type": "delete", "kv": kv, "prev_kv": None}]
-    answers[place] = {**answers[place], "events": events}
+    events = [*received[place]["events"], {"type": "delete", "kv": kv, "prev_kv": None}]
+    received[place] = {**received[place], "events": events}
 
 
-def cancel_for_nothing(answers: list[Response]) -> None:
-    answers.append({**response("canceled", 0, []), "compact_revision": 7})
+def cancel_for_nothing(received: list[Response]) -> None:
+    received.append({**response("canceled", 0, []), "compact_revision": 7})
 
 
-def talk_after_the_end(answers: list[Response]) -> None:
-    answers.insert(3, response("canceled", 0, []))
+def talk_after_the_end(received: list[Response]) -> None:
+    received.insert(3, response("canceled", 0, []))
 
 
 @pytest.mark.parametrize(
@@ -195,44 +195,44 @@ def test_each_watch_anomaly_is_reported_by_kind(
     mutation: Callable[[list[Response]], None], kind: str, seed: int
 ) -> None:
     events, store = world(seed, 120, unknown=0.0)
-    answers = responses(store, 2, store.revision, "k", "l")
-    mutation(answers)
-    assert kind in kinds(watch(events, answers, 2))
+    received = responses(store, 2, store.revision, "k", "l")
+    mutation(received)
+    assert kind in kinds(watch(events, received, 2))
 
 
 def test_an_event_that_no_watcher_saw_is_reported_missing() -> None:
     events, store = world(1, 120, unknown=0.0)
-    answers = responses(store, 2, store.revision, "k", "l")
-    drop(answers)
-    events = watch(watch(events, answers, 2), answers, 2)
+    received = responses(store, 2, store.revision, "k", "l")
+    drop(received)
+    events = watch(watch(events, received, 2), received, 2)
     assert kinds(events) == {"not complete"}
 
 
 def test_a_watch_must_reach_the_revision_that_the_client_waited_for() -> None:
     events, store = world(2, 120, unknown=0.0)
-    answers = responses(store, 2, store.revision - 20, "k", "l")
-    assert kinds(watch(events, answers, 2)) == set()
-    late = watch(events, answers, 2, extra={"until": store.revision})
+    received = responses(store, 2, store.revision - 20, "k", "l")
+    assert kinds(watch(events, received, 2)) == set()
+    late = watch(events, received, 2, extra={"until": store.revision})
     assert kinds(late) == {"not complete"}
 
 
 def test_a_compaction_excuses_a_missing_previous_pair() -> None:
     events, store = world(0, 120, unknown=0.0)
-    answers = responses(store, 2, store.revision, "k", "l")
-    lose_previous(answers)
+    received = responses(store, 2, store.revision, "k", "l")
+    lose_previous(received)
     template = Event(0, 0, INVOKE, -2, "compact", None, store.revision, "n1")
     compaction = [template, replace(template, type=OK, extra={"revision": store.revision})]
-    assert kinds(watch(renumber([*events, *compaction]), answers, 2)) == set()
+    assert kinds(watch(renumber([*events, *compaction]), received, 2)) == set()
 
 
 def test_watchers_are_compared_with_each_other_if_the_replay_fails() -> None:
     events, store = world(1, 120, unknown=0.0)
     place = next(i for i, e in enumerate(events) if e.type == OK and e.f == "put")
     events[place] = replace(events[place], extra={"revision": store.revision + 50})
-    answers = responses(store, 2, store.revision, "k", "l")
+    received = responses(store, 2, store.revision, "k", "l")
     short = responses(store, 2, store.revision, "k", "l")
     drop(short)
-    assert "not complete" in kinds(watch(watch(events, answers, 2), short, 2))
+    assert "not complete" in kinds(watch(watch(events, received, 2), short, 2))
 
 
 def test_watch_events_identify_a_deletion_of_unknown_outcome() -> None:
@@ -254,11 +254,11 @@ def test_watch_events_identify_a_deletion_of_unknown_outcome() -> None:
     log.do("delete", {"op": "delete", "key": "a", "range_end": "c"}, kind=INFO)
     put("a", "2", 5)
     put("c", "1", 7)
-    answers = [response("created", 7, []), response("events", 4, [event("delete", "a", 4)])]
-    answers.append(response("events", 5, [event("put", "a", 5, "2", 5)]))
-    answers.append(response("events", 6, [event("delete", "a", 6), event("delete", "b", 6)]))
-    answers.append(response("events", 7, [event("put", "c", 7, "1", 7)]))
-    events = watch(log.events, answers, 4, "a", "d", prev_kv=False)
+    received = [response("created", 7, []), response("events", 4, [event("delete", "a", 4)])]
+    received.append(response("events", 5, [event("put", "a", 5, "2", 5)]))
+    received.append(response("events", 6, [event("delete", "a", 6), event("delete", "b", 6)]))
+    received.append(response("events", 7, [event("put", "c", 7, "1", 7)]))
+    events = watch(log.events, received, 4, "a", "d", prev_kv=False)
     assert kinds(events) == set()
 
 
@@ -282,6 +282,6 @@ def test_missing_watch_events_identify_a_write_of_unknown_outcome(watched: tuple
     key, end = watched
     seen = [event for event in events if key <= event["kv"]["key"] < end]
     request = {"watcher": "a", "key": key, "range_end": end, "start_revision": 2}
-    answers = [response("created", 5, []), response("events", 5, seen)]
-    log.do("watch", request, {**request, "responses": answers}, until=5)
+    received = [response("created", 5, []), response("events", 5, seen)]
+    log.do("watch", request, {**request, "responses": received}, until=5)
     assert kinds(log.events) == set()

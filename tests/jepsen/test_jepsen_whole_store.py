@@ -41,8 +41,8 @@ class Log:
     def put(self, process: int, key: str, value: str, rev: int, kind: str = OK) -> None:
         op = {"op": "put", "key": key, "value": value}
         self.add(INVOKE, process, op, op)
-        answer = {"succeeded": True, "responses": [{"prev_kv": None}]} if kind == OK else None
-        self.add(kind, process, op, answer, rev)
+        response = {"succeeded": True, "responses": [{"prev_kv": None}]} if kind == OK else None
+        self.add(kind, process, op, response, rev)
 
     def get(self, process: int, key: str, found: Any, rev: int) -> None:
         op = {"op": "range", "key": key}
@@ -160,7 +160,7 @@ def test_histories_of_a_correct_store_pass(seed: int) -> None:
 Mutation = Callable[[random.Random, list[Event]], list[Event]]
 
 
-def answered(events: list[Event], f: str, *, nonempty: bool = False) -> list[int]:
+def successful(events: list[Event], f: str, *, nonempty: bool = False) -> list[int]:
     return [
         place
         for place, event in enumerate(events)
@@ -169,7 +169,7 @@ def answered(events: list[Event], f: str, *, nonempty: bool = False) -> list[int
 
 
 def older_value(rng: random.Random, events: list[Event]) -> list[Event]:
-    place = rng.choice(answered(events, "range", nonempty=True))
+    place = rng.choice(successful(events, "range", nonempty=True))
     kvs = [dict(each) for each in events[place].value["responses"][0]["kvs"]]
     kvs[0]["value"] = "v0" if kvs[0]["value"] != "v0" else "v1"
     response = {**events[place].value["responses"][0], "kvs": kvs}
@@ -179,7 +179,7 @@ def older_value(rng: random.Random, events: list[Event]) -> list[Event]:
 
 def stale_revision(rng: random.Random, events: list[Event]) -> list[Event]:
     """Replay an old response much later."""
-    places = answered(events, "range")
+    places = successful(events, "range")
     old = rng.choice(places[: len(places) // 3])
     wanted = next(e for e in reversed(events[:old]) if e.process == events[old].process)
     late = [replace(wanted, process=9_999), replace(events[old], process=9_999)]
@@ -187,7 +187,7 @@ def stale_revision(rng: random.Random, events: list[Event]) -> list[Event]:
 
 
 def lost_key(rng: random.Random, events: list[Event]) -> list[Event]:
-    place = rng.choice(answered(events, "range", nonempty=True))
+    place = rng.choice(successful(events, "range", nonempty=True))
     response = events[place].value["responses"][0]
     kvs = response["kvs"][1:]
     value = {"succeeded": True, "responses": [{**response, "kvs": kvs, "count": len(kvs)}]}
@@ -195,7 +195,7 @@ def lost_key(rng: random.Random, events: list[Event]) -> list[Event]:
 
 
 def acknowledged_at_the_wrong_revision(rng: random.Random, events: list[Event]) -> list[Event]:
-    one, two = sorted(rng.sample(answered(events, "put"), 2))
+    one, two = sorted(rng.sample(successful(events, "put"), 2))
     swapped = list(events)
     swapped[one] = replace(events[one], extra=events[two].extra)
     swapped[two] = replace(events[two], extra=events[one].extra)
@@ -203,7 +203,7 @@ def acknowledged_at_the_wrong_revision(rng: random.Random, events: list[Event]) 
 
 
 def refused_though_it_happened(rng: random.Random, events: list[Event]) -> list[Event]:
-    place = rng.choice(answered(events, "put"))
+    place = rng.choice(successful(events, "put"))
     spoilt = replace(events[place], type=FAIL, value=None, extra={})
     return [*events[:place], spoilt, *events[place + 1 :]]
 

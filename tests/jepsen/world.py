@@ -103,10 +103,10 @@ class FaultRates:
 class ClientSimulator:
     """Runs simulated clients on virtual time. Each sends one request at a time."""
 
-    def __init__(self, rng: random.Random, asks: Iterator[SimRequest], clients: int, weather: FaultRates):
+    def __init__(self, rng: random.Random, requests: Iterator[SimRequest], clients: int, weather: FaultRates):
         self.events: list[Event] = []
         self._rng = rng
-        self._asks = asks
+        self._requests = requests
         self._clients = clients
         self._weather = weather
         self._agenda: list[tuple[float, int, Callable[[float], None]]] = []
@@ -122,43 +122,45 @@ class ClientSimulator:
     def _at(self, moment: float, action: Callable[[float], None]) -> None:
         heapq.heappush(self._agenda, (moment, next(self._counter), action))
 
-    def _record(self, now: float, kind: str, process: int, ask: SimRequest, answer: SimResult | None = None) -> None:
-        value, extra = answer or (ask.value if kind == INVOKE else None, {})
-        extra = {**(ask.extra or {}), **extra}
+    def _record(
+        self, now: float, kind: str, process: int, request: SimRequest, response: SimResult | None = None
+    ) -> None:
+        value, extra = response or (request.value if kind == INVOKE else None, {})
+        extra = {**(request.extra or {}), **extra}
         stamp, index = int(now * 1_000_000), len(self.events)
-        self.events.append(Event(index, stamp, kind, process, ask.f, ask.key, value, "n1", None, extra))
+        self.events.append(Event(index, stamp, kind, process, request.f, request.key, value, "n1", None, extra))
 
     def _start(self, now: float, process: int) -> None:
-        ask = next(self._asks, None)
-        if ask is None:
+        request = next(self._requests, None)
+        if request is None:
             return
         weather, draw = self._weather, self._rng.expovariate
-        self._record(now, INVOKE, process, ask)
+        self._record(now, INVOKE, process, request)
         acts = now + draw(1) * weather.latency
         ends = acts + draw(1) * weather.latency
         following = process
         fate = self._rng.random()
         if fate < weather.refused:
-            self._at(ends, lambda then: self._record(then, FAIL, process, ask))
+            self._at(ends, lambda then: self._record(then, FAIL, process, request))
         elif fate < weather.refused + weather.unknown:
             following = process + self._clients
-            self._at(ends, lambda then: self._record(then, INFO, process, ask))
+            self._at(ends, lambda then: self._record(then, INFO, process, request))
             chance = self._rng.random()
             if chance < 0.6:
                 delay = 0 if chance < 0.4 else draw(1) * weather.late
-                self._at(acts + delay, lambda _: (ask.effect(), None)[1])
+                self._at(acts + delay, lambda _: (request.effect(), None)[1])
         else:
-            answer: list[SimResult] = []
-            self._at(acts, lambda _: answer.append(ask.effect()))
-            self._at(ends, lambda then: self._record(then, OK, process, ask, answer[0]))
+            response: list[SimResult] = []
+            self._at(acts, lambda _: response.append(request.effect()))
+            self._at(ends, lambda then: self._record(then, OK, process, request, response[0]))
         self._at(ends + draw(1) * weather.pause, lambda then: self._start(then, following))
 
 
 def simulate(
-    rng: random.Random, asks: Iterator[SimRequest], *, clients: int = 8, weather: FaultRates | None = None
+    rng: random.Random, requests: Iterator[SimRequest], *, clients: int = 8, weather: FaultRates | None = None
 ) -> list[Event]:
     """Run the requests from several clients, and return the recorded history."""
-    world = ClientSimulator(rng, asks, clients, weather or FaultRates())
+    world = ClientSimulator(rng, requests, clients, weather or FaultRates())
     world.run()
     return world.events
 
@@ -199,14 +201,14 @@ def read_register(store: ReferenceStore, key: str) -> SimResult:
 
 def write_register(store: ReferenceStore, key: str, value: int) -> SimResult:
     put = {"op": "put", "key": key, "value": value, "prev_kv": True}
-    answer, extra = store.txn([], [put], [])
-    return value, {**extra, "prev": answer["responses"][0]["prev_kv"]}
+    response, extra = store.txn([], [put], [])
+    return value, {**extra, "prev": response["responses"][0]["prev_kv"]}
 
 
 def swap(store: ReferenceStore, key: str, old: int, new: int) -> SimResult:
     put = {"op": "put", "key": key, "value": new}
-    answer, extra = store.txn([[key, "value", "=", old]], [put], [])
-    return [old, new], {**extra, "succeeded": answer["succeeded"]}
+    response, extra = store.txn([[key, "value", "=", old]], [put], [])
+    return [old, new], {**extra, "succeeded": response["succeeded"]}
 
 
 def whole_store(rng: random.Random, count: int, *, keys: int = 8) -> Iterator[SimRequest]:
@@ -240,4 +242,4 @@ def whole_store(rng: random.Random, count: int, *, keys: int = 8) -> Iterator[Si
         seen = store.rows.get(first, {}).get("mod_revision", 0)
         compare = [[first, "mod", rng.choice(["=", "<", ">"]), seen]]
         request = {"compare": compare, "success": ops, "failure": [get()]}
-        yield SimRequest("txn", request, lambda ask=request: store.txn(*ask.values()))
+        yield SimRequest("txn", request, lambda txn=request: store.txn(*txn.values()))
