@@ -15,7 +15,7 @@ from dqlite_py.api.routes import CallContext
 from dqlite_py.errors import NotRead, RequestTimeout
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import DatabaseCopy
-from tests.api.test_grpc_calls import RunningServer, grpc_error_of, run_with_server
+from tests.api.running_server import RunningServer, grpc_error_of, run_with_server
 from tests.kit.fakes.replica import FakeReplica
 from tests.kit.simulation.loop import run_virtual
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -15,7 +14,6 @@ from typing import Any
 
 import pytest
 
-import dqlite_py
 from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader
 from dqlite_py.client import admin
@@ -27,6 +25,8 @@ from dqlite_py.vfs.file_header import empty_database_image
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options, etcd_binary
+from harness.recovery import run_snapshot, snapshot
+from tests.backup.connections import database
 from tests.kit.clients.users import UserClient, enable_auth_with_users, grant
 from tests.kit.requirements import ETCD
 
@@ -35,22 +35,6 @@ pytestmark = pytest.mark.process
 FAST_BCRYPT = Options(extra=("--bcrypt-cost=4",))
 ROOT = {"user": "root", "password": "secret"}
 MIN_WRITES = 50  # writes of each kind around the moment of the snapshot
-
-
-def run_snapshot(*arguments: str) -> Any:
-    """Run ``dqlite-py snapshot`` to its end."""
-    return run([sys.executable, "-m", "dqlite_py", "snapshot", *arguments], 120.0)
-
-
-def snapshot(*arguments: str) -> str:
-    """Run ``dqlite-py snapshot`` and return what it prints; it must succeed."""
-    done = run_snapshot(*arguments)
-    assert done.returncode == 0, done.stderr
-    return str(done.stdout)
-
-
-def database(cluster: Cluster, name: str, **more: Any) -> Any:
-    return dqlite_py.connect(f"dqlite://{cluster.endpoints[0]}/{name}", **more)
 
 
 @contextmanager

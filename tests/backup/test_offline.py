@@ -24,7 +24,7 @@ from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
 from harness.released import FIRST, SECOND, THIRD
-from tests.backup.test_disasters import database
+from tests.backup.connections import database
 
 pytestmark = pytest.mark.process
 LONG = pytest.mark.long

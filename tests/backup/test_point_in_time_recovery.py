@@ -11,8 +11,8 @@ import dqlite_py
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
+from harness.recovery import run_snapshot, snapshot
 from tests.backup.archives import manifest_of, moment_between_writes, rewind_to, segments_in, wait_recoverable
-from tests.backup.test_disasters import run_snapshot, snapshot
 from tests.kit.clients.workload import Writers
 
 pytestmark = pytest.mark.process

@@ -18,8 +18,8 @@ from harness import released
 from harness.mixed_versions import released_server
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Options
+from harness.recovery import snapshot
 from tests.backup.archives import moment_between_writes, wait_archived
-from tests.upgrade.test_upgrade_files import snapshot_command
 
 pytestmark = pytest.mark.process
 REPOSITORY = Path(dqlite_py.__file__).parent.parent
@@ -69,7 +69,7 @@ def test_each_history_is_recovered_from_its_own_snapshot(tmp_path: Path, release
         save = ("save", f"--dir={place}", f"--endpoints={cluster.endpoints[0]}")
         execute(cluster, "CREATE TABLE item (name TEXT)")
         wait_archived(first, place)
-        snapshot_command(source, *save, "--name=common")
+        snapshot(*save, "--name=common", checkout=source)
         restart_after_copying(cluster, tmp_path, restores=False)
         execute(cluster, "INSERT INTO item VALUES ('abandoned')")
         for number in range(10):
@@ -81,7 +81,7 @@ def test_each_history_is_recovered_from_its_own_snapshot(tmp_path: Path, release
         restart_after_copying(cluster, tmp_path, restores=True)
         execute(cluster, "INSERT INTO item VALUES ('current')")
         first.client.put(b"key", b"0")  # the same last write as at this index of the other history
-        snapshot_command(source, *save, "--name=later")
+        snapshot(*save, "--name=later", checkout=source)
         if not release:
             eventually(lambda: list(place.glob("*.forked")), "the fork marker")
     (later,) = (one for one in BackupLister(str(place)).list().snapshots() if one.file.name.startswith("later"))
@@ -107,5 +107,5 @@ def test_the_previous_release_replays_segments_with_history_marks(tmp_path: Path
         execute(cluster, "INSERT INTO item VALUES ('second')")
         wait_archived(member, place)
     assert list(place.glob("n1,*.changes"))
-    snapshot_command(released.source(released.THIRD), "rewind", out, f"--dir={place}", f"--until={until}")
+    snapshot("rewind", out, f"--dir={place}", f"--until={until}", checkout=released.source(released.THIRD))
     assert rows_in(out) == ["first"]

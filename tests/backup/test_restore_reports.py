@@ -22,8 +22,8 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.disk import OsDisk
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Options
-from tests.backup.test_disasters import database
-from tests.backup.test_rollback import roll_back
+from harness.recovery import roll_back
+from tests.backup.connections import database
 
 
 class Operator:

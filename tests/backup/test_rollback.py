@@ -13,9 +13,9 @@ from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed
-from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite, Options
-from tests.backup.test_disasters import run_snapshot, snapshot
+from harness.recovery import roll_back, run_snapshot, save, snapshot
 from tests.backup.test_snapshot_file import keyspace
 from tests.kit.requirements import MOUNTS, ROOT_USER
 
@@ -23,17 +23,6 @@ pytestmark = pytest.mark.process
 
 SERVICE_USER = 65534
 POD = b"/registry/pods/default/web"
-
-
-def roll_back(member: ServerProcess, source: Path, *flags: str) -> tuple[int, str]:
-    """Run the rollback; return its exit code and what it printed."""
-    done = run([*member.command, "--cluster-reset", f"--cluster-reset-restore-path={source}", *flags])
-    return done.returncode, done.stdout + done.stderr
-
-
-def save(member: ServerProcess, path: Path) -> Path:
-    snapshot("save", str(path), f"--endpoints={member.address.client}")
-    return path
 
 
 def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.embedded.test_embedded import node
+from harness.embedded import node
 
 
 class Text(str):

@@ -12,6 +12,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.recovery import reset
 from tests.api.sql_http.http_client import send_request
 from tests.kit.altered import altered
 from tests.kit.clients.scraping import scrape
@@ -24,12 +25,9 @@ BEGUN = "grpc_server_started_total"
 STEPS = 6  # the number of files that a reset replaces
 
 
-def reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
-    """Run --cluster-reset; return its exit code and what it printed."""
-    command = [*member.command, "--cluster-reset"]
-    if environment:
-        command = altered("dies-replacing", command)
-    done = run(command, env=os.environ | environment)
+def interrupted_reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
+    """Run a --cluster-reset that dies where ``environment`` specifies; return its exit code and output."""
+    done = run(altered("dies-replacing", [*member.command, "--cluster-reset"]), env=os.environ | environment)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -101,7 +99,7 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
         data.rename(before)
         for step in range(STEPS):
             shutil.copytree(before, data)
-            code, printed = reset(survivor, FILES_REPLACED=str(step))
+            code, printed = interrupted_reset(survivor, FILES_REPLACED=str(step))
             assert code == -9, printed
             if step == 0:  # nothing has happened yet
                 survivor.start(wait=False)

@@ -17,7 +17,7 @@ from dqlite_py.server import reset_safety
 from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
 from dqlite_py.system.network import TcpNetwork
 from harness.processes import Cluster
-from tests.cluster.test_lost_majority import reset
+from harness.recovery import reset
 
 OWN = MemberIdentity(7, 1, "n1")
 SERVERS = [Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2, 3, 4)]

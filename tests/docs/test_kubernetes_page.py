@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import yaml
 from harness import REPOSITORY
 from harness.machines import Machines
 from harness.processes import eventually
+from tests.docs.certificates import create_certificates
 from tests.docs.control_plane import ControlPlane, programs
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, CodeBlock, PageRunner, code_blocks
 from tests.kit.requirements import requires
@@ -38,17 +38,6 @@ def block(words: str) -> CodeBlock:
     """Return the block of the page with these words in it."""
     (found,) = (one for one in code_blocks(DOCS / "kubernetes.md") if words in one.text)
     return found
-
-
-def create_certificates(machines: Machines) -> None:
-    """Create the certificates of tls.md, and copy each machine's files to it."""
-    first = machines.all[0]
-    make = next(one for one in code_blocks(DOCS / "tls.md") if "openssl req -x509" in one.text)
-    assert first.run(make.text).returncode == 0
-    for number, machine in enumerate(machines.all, 1):
-        for file in [*first.folder.glob("c*.*"), *first.folder.glob(f"10.0.0.{number}/*")]:
-            if not (machine.folder / file.name).exists():
-                shutil.copy(file, machine.folder)
 
 
 def validate_manifests(plane: ControlPlane) -> None:

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import date
 from pathlib import Path
-from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -21,27 +20,10 @@ from sqlalchemy import create_engine, text
 import dqlite_py
 from dqlite_py.errors import DataDirInUse, DiskFailed, InvalidSetting, StartRefused
 from dqlite_py.server import server
-from harness.ports import free_ports
+from harness.embedded import node, url
 from harness.processes import eventually
 
 pytestmark = pytest.mark.process
-PORTS = free_ports()
-
-
-def url() -> str:
-    return f"http://127.0.0.1:{next(PORTS)}"
-
-
-def node(directory: Path, name: str = "n1", **more: Any) -> dqlite_py.Node:
-    return dqlite_py.Node(
-        str(directory / name),
-        name=name,
-        listen_client_urls=url(),
-        listen_peer_urls=url(),
-        token="secret",
-        flags={"heartbeat-interval": 50, "election-timeout": 500, **more.pop("flags", {})},
-        **more,
-    )
 
 
 @pytest.fixture

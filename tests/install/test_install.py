@@ -21,8 +21,8 @@ from harness import REPOSITORY
 from harness.processes import ServerProcess
 from harness.products import Address
 from tests.docs.pages import DOCS, code_blocks
+from tests.install.k3s_page import members, type_block
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, build_tools, roots, wheel_of_checkout
-from tests.install.test_k3s_page import members, type_block
 from tests.kit.requirements import require_program, requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 

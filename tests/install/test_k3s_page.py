@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
 from harness.processes import eventually
 from harness.toolchains import go_program
-from tests.docs.pages import DOCS, CodeBlock, code_blocks
+from tests.docs.pages import code_blocks
+from tests.install.k3s_page import HEALTH, PAGE, find_leader, install_datastore, members, type_block
 from tests.install.k3s_servers import CONFIG, K3S_DATA, K3S_TAGS
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
 from tests.interop import INTEROP
@@ -26,11 +26,9 @@ from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow
 
-PAGE = DOCS / "k3s.md"
 ROWS = 500
 STATE_DB = "var/lib/rancher/k3s/server/db/state.db"
 FAILOVER_S = 60.0
-HEALTH = "dqlite-py sql etcd -c 'SELECT 1'"
 
 
 @pytest.fixture
@@ -38,26 +36,6 @@ def machines(tmp_path: Path) -> Iterator[list[SystemdMachine]]:
     requires(*SYSTEMD_MACHINES)
     with roots(4, tmp_path) as found:
         yield found
-
-
-def type_block(block: CodeBlock, machines: list[SystemdMachine], preamble: str = "") -> str:
-    """Run ``preamble`` and a block on its machines, with n1's current token; return the last output."""
-    for number in block.machines:
-        machine, text = machines[number - 1], block.text
-        if "new-disk" in block.words:
-            machine.lose_disk()
-        if re.search(r"\bTOKEN\b", text):
-            text = re.sub(r"\bTOKEN\b", machines[0].check_output("cat /etc/dqlite-py/token").strip(), text)
-        machine.restore_cached_program()
-        output = machine.check_output(preamble + text)
-        machine.cache_program()
-    return output
-
-
-def members(machine: SystemdMachine) -> dict[str, dict[str, Any]]:
-    """Return the rows of ``dqlite-py status`` by server name; the cluster must be healthy."""
-    rows = json.loads(machine.check_output("dqlite-py status --cluster -o json"))
-    return {row["name"]: row for row in rows}
 
 
 def test_the_page_makes_a_datastore_for_k3s(machines: list[SystemdMachine]) -> None:
@@ -77,15 +55,6 @@ def test_the_page_makes_a_datastore_for_k3s(machines: list[SystemdMachine]) -> N
     assert re.search(rf"live\W+{live}\b", alone.check_output(f'dqlite-py sql etcd -c "{count}"'))
 
 
-def install_datastore(machines: list[SystemdMachine], preamble: str = "") -> None:
-    """Follow the page up to and including the block that configures k3s."""
-    for block in code_blocks(PAGE):
-        if block.language == "sh" and "unrun" not in block.words:
-            type_block(block, machines, preamble)
-            if CONFIG in block.text:
-                return
-
-
 def datastore_flags(machine: SystemdMachine) -> str:
     config = yaml.safe_load((machine.path / CONFIG[1:]).read_text())
     return " ".join(f"--{key}={value}" for key, value in config.items() if key != "token")
@@ -95,11 +64,6 @@ def kill_leader(machines: list[SystemdMachine]) -> SystemdMachine:
     leader = find_leader(machines)
     leader.kill("dqlite-py.service")
     return leader
-
-
-def find_leader(machines: list[SystemdMachine]) -> SystemdMachine:
-    name = next(name for name, row in members(machines[0]).items() if row["role"] == "leader")
-    return next(machine for machine in machines if machine.name == name)
 
 
 def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine], may_build: bool) -> None:

@@ -18,8 +18,8 @@ from dqlite_py.cli.main import main
 from harness import REPOSITORY
 from harness.machines import Machine, Machines
 from harness.processes import eventually
+from tests.docs.certificates import create_certificates
 from tests.docs.pages import PAGE_REQUIREMENTS
-from tests.docs.test_kubernetes_page import create_certificates
 from tests.kit.requirements import requires
 
 DEPLOY = REPOSITORY / "deploy"

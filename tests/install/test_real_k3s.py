@@ -32,11 +32,11 @@ from tests.install.k3s_objects import (
     watch_differences,
     writing,
 )
+from tests.install.k3s_page import HEALTH, PAGE, find_leader, install_datastore, members, type_block
 from tests.install.k3s_servers import K3S_DATA, call, install_k3s, invocation_id, k3s_program, wait_for_k3s, watch
 from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
-from tests.install.test_k3s_page import HEALTH, PAGE, find_leader, install_datastore, members, type_block
+from tests.install.services import assert_cluster_recovered
 from tests.install.test_recovery_pages import SNAPSHOT, follow
-from tests.install.test_service_recovery import assert_cluster_recovered
 from tests.kit.requirements import program
 from tests.kubernetes.api_client import ApiError
 

@@ -14,7 +14,7 @@ import pytest
 from harness.processes import eventually
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
-from tests.install.test_service_recovery import TOKEN, assert_cluster_recovered
+from tests.install.services import TOKEN, assert_cluster_recovered
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(600)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Iterator
@@ -11,26 +10,14 @@ from random import Random
 
 import pytest
 
-from harness.processes import eventually
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, rows
 from tests.install.test_sandbox import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process
 
-DATA = "/var/lib/dqlite-py/data"
-TOKEN = f"--token {os.urandom(20).hex()}"
 REJOIN = "dqlite-py service rejoin --server https://10.0.0.2:2379"
-
-
-def insert(machine: SystemdMachine, number: int) -> None:
-    sql = f"CREATE TABLE IF NOT EXISTS row (x); INSERT INTO row VALUES ({number})"
-    machine.check_output(f"dqlite-py sql app --create -c '{sql}'")
-
-
-def rows(machine: SystemdMachine) -> list[int]:
-    printed = machine.check_output("dqlite-py sql app -m csv -c 'SELECT x FROM row'")
-    return [int(word) for word in printed.split() if word.isdecimal()]
 
 
 def refusal(machine: SystemdMachine, command: str) -> str:
@@ -160,14 +147,6 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Sys
         insert(machines[0], 1)
         assert rows(machines[1]) == [1]
         yield machines
-
-
-def assert_cluster_recovered(machines: list[SystemdMachine]) -> None:
-    def is_whole(machine: SystemdMachine) -> bool:
-        done = machine.run("dqlite-py status --cluster -o json")
-        return done.returncode == 0 and all(f'"{one.name}"' in done.stdout for one in machines)
-
-    eventually(lambda: all(map(is_whole, machines)), "all are one healthy cluster", 120.0)
 
 
 @pytest.mark.long

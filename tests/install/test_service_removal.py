@@ -8,7 +8,7 @@ import pytest
 
 from harness.processes import eventually
 from tests.install.roots import SYSTEMD_MACHINES, booted
-from tests.install.test_service_recovery import DATA, TOKEN, assert_cluster_recovered, insert, rows
+from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, rows
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

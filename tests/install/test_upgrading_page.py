@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import DOCS, code_blocks
+from tests.install.k3s_page import install_datastore, members, type_block
 from tests.install.roots import SYSTEMD_MACHINES, roots
-from tests.install.test_k3s_page import install_datastore, members, type_block
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow

@@ -18,9 +18,9 @@ from harness.memory import peak_bytes, reset_peak
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster, ServerProcess
 from harness.products import Options
+from harness.recovery import snapshot
 from harness.released import THIRD
 from tests.backup.archives import manifest_of, rewind_to, wait_recoverable
-from tests.backup.test_disasters import snapshot
 from tests.kit.fakes.single_etcd import op_delete, op_put
 
 pytestmark = pytest.mark.process

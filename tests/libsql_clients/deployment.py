@@ -16,8 +16,8 @@ from typing import Any
 from harness import REPOSITORY
 from harness.machines import Machines
 from harness.processes import eventually
+from tests.docs.certificates import create_certificates
 from tests.docs.pages import DOCS, CodeBlock, code_blocks, member_command
-from tests.docs.test_kubernetes_page import create_certificates
 from tests.kit.requirements import program
 
 HAPROXY = program("haproxy", "haproxy", also_in=["/usr/sbin"])

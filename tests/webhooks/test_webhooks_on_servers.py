@@ -21,8 +21,8 @@ import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.pki import Authority
 from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.recovery import roll_back, save
 from harness.released import FIRST, SECOND
-from tests.backup.test_rollback import roll_back, save
 from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import MOUNTS, requires
 

@@ -20,7 +20,7 @@ from dqlite_py.api.sql_http.error_messages import OUTCOME_UNKNOWN_PREFIX
 from harness.memory import peak_bytes, reset_peak
 from harness.processes import Cluster, eventually, run
 from tests.api.sql_http.http_client import HttpResponse, download, query_rows, send_request
-from tests.api.sql_http.test_rqlite_model import changing_leaders
+from tests.api.sql_http.leader_changes import changing_leaders
 from tests.client.programs.contents import assert_same, contents
 from tests.kit.requirements import MOUNTS, requires
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import random
 import sqlite3
-import threading
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 import pytest
@@ -16,6 +13,7 @@ from dqlite_py.api.sql_http.error_messages import OUTCOME_UNKNOWN_PREFIX
 from dqlite_py.api.sql_http.scripts import LEFT_OPEN_MESSAGE
 from harness.processes import Cluster, eventually
 from tests.api.sql_http.http_client import HttpResponse, send_request
+from tests.api.sql_http.leader_changes import changing_leaders
 
 pytestmark = pytest.mark.process
 
@@ -219,23 +217,6 @@ def compare(cluster: Cluster, database: str, seed: int, requests: int) -> None:
         matching = [one for one in allowed if state_of(one) == state]
         assert matching, (state, [state_of(one) for one in allowed])
         image = matching[0]
-
-
-@contextmanager
-def changing_leaders(cluster: Cluster, seed: int) -> Iterator[None]:
-    stop, chance = threading.Event(), random.Random(seed)
-
-    def move() -> None:
-        while not stop.wait(chance.uniform(0.05, 0.3)):
-            cluster.move_leader_to(chance.choice(cluster.members))
-
-    with ThreadPoolExecutor(1) as pool:
-        moving = pool.submit(move)
-        try:
-            yield
-        finally:
-            stop.set()
-        moving.result()
 
 
 @pytest.mark.parametrize(

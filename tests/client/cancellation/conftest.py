@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from harness.embedded import node
 from harness.processes import Cluster
 from harness.products import Dqlite
-from tests.embedded.test_embedded import node
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,10 @@ import dqlite_py
 from dqlite_py.client import deferred, spool
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness import released
+from harness.embedded import node
 from harness.mixed_versions import released_server
 from harness.processes import Cluster, run
 from harness.products import Dqlite
-from tests.embedded.test_embedded import node
 from tests.kit.clients.sql_drivers import Driver, sqlite3_driver
 from tests.kit.clients.users import READ, UserClient, enable_auth_with_users, grant
 

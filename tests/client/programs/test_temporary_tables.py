@@ -13,11 +13,11 @@ from sqlalchemy import create_engine, exc, inspect, text
 
 import dqlite_py
 from harness import released
+from harness.embedded import node
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite
 from tests.client.programs.test_dumps import shell
-from tests.embedded.test_embedded import node
 from tests.kit.clients.sql_drivers import Driver, sqlite3_driver
 from tests.kit.clients.users import READ, READWRITE, WRITE, UserClient, enable_auth_with_users, grant
 from tests.kit.requirements import require_module

@@ -14,9 +14,9 @@ import dqlite_py
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb.auth_pb2 import Permission
 from harness import released
+from harness.embedded import node
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster
-from tests.embedded.test_embedded import node
 from tests.kit.clients.users import UserClient, add_user, enable_auth_with_users, grant, grant_role
 from tests.sql.restore.files import create_database_file
 
