@@ -480,16 +480,25 @@ class DriverSession:
         """
         if not self._keys.abandoned_key:
             return
-        begin = Request.Begin(database=self.settings.database)
         try:
-            fence = await self._start(begin, self._keys.abandoned_key)
-            self.session_state.record_own_version_advance(fence.version, await fence.commit_as_fence())
+            await self._commit_fence()
         except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
             if not (isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
                 raise earlier_write_in_flight_error(error) from error
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
+
+    async def _commit_fence(self) -> None:
+        """Commit an empty transaction under the abandoned key, and retry it if a leader change aborts it."""
+        for left in reversed(range(MAX_REPLAYS)):
+            fence = await self._start(Request.Begin(database=self.settings.database), self._keys.abandoned_key)
+            try:
+                self.session_state.record_own_version_advance(fence.version, await fence.commit_as_fence())
+                return
+            except exceptions.TransactionLost:
+                if not left:
+                    raise
 
     async def _validate_reads(self, begun: ClientTransaction) -> None:
         """Raise TransactionLost if data that was read before the transaction has changed since."""

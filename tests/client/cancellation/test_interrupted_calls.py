@@ -153,6 +153,42 @@ def test_an_interrupted_write_cannot_overtake_the_next_one(url, connection, monk
     assert committed(url) == ["next"]
 
 
+@contextmanager
+def after_an_interrupted_write(fake, monkeypatch):
+    """Yield an autocommit connection whose last write was interrupted before it reached the server."""
+
+    async def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with closing(dqlite_py.connect(fake.url(), isolation_level=None)) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(grpc_transport.GrpcTransport, "call_unary", interrupt)
+            connection.execute("INSERT INTO t VALUES ('interrupted')")
+        yield connection
+
+
+@pytest.mark.parametrize("done", [True, False])
+def test_a_leader_change_during_the_fence_does_not_fail_the_next_write(monkeypatch, done):
+    with FakeSql() as fake, after_an_interrupted_write(fake, monkeypatch) as connection:
+        fake.fail_next("Transact.commit", done=done)
+        connection.execute("INSERT INTO t VALUES ('next')")
+        assert not fake.faults
+        assert committed(fake.url()) == ["next"]
+
+
+def test_no_write_is_sent_until_the_fence_has_been_committed(monkeypatch):
+    with FakeSql() as fake, after_an_interrupted_write(fake, monkeypatch) as connection:
+        for _ in range(session.MAX_REPLAYS):
+            fake.fail_next("Transact.commit")
+        with pytest.raises(dqlite_py.OperationalError) as raised:
+            connection.execute("INSERT INTO t VALUES ('refused')")
+        assert isinstance(raised.value.__cause__, dqlite_py.TransactionLost)
+        assert not fake.faults
+        connection.execute("INSERT INTO t VALUES ('next')")
+        assert committed(fake.url()) == ["next"]
+
+
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_response_to_another_request_is_an_error(url, connection, commits):
     connection.execute("INSERT INTO t VALUES (1)")
