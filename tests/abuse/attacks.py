@@ -21,6 +21,7 @@ WATCH = b"/etcdserverpb.Watch/Watch"
 BIG_KEY = b"abuse/big"  # stored beforehand, with the largest value that etcd accepts
 GET_BIG = h2.message(b"\x0a" + bytes([len(BIG_KEY)]) + BIG_KEY)
 BURST = 200  # frames in one write
+DISCONNECT_TIMEOUT_S = 60.0  # beyond the duration of a flood
 TLS_HELLO_START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
 
 
@@ -38,24 +39,31 @@ Attack = Callable[[int, float], AttackOutcome]
 Burst = Callable[[int], bytes]  # returns the frames of the n-th burst
 
 
-def flood(port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST) -> AttackOutcome:
-    """Send bursts as fast as the server reads them, and reconnect after each disconnect."""
+def flood(
+    port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST, *, is_tolerated: bool = False
+) -> AttackOutcome:
+    """Send bursts as fast as the server reads them, and reconnect after each disconnect.
+
+    The server's limits count the frames that it has processed, so a slow server reaches them later.
+    The first connection therefore continues until the server closes it, unless the flood ``is_tolerated``.
+    """
     deadline = time.monotonic() + seconds
+    connection_deadline = deadline if is_tolerated else deadline + DISCONNECT_TIMEOUT_S
     outcome: AttackOutcome | None = None
     ends: dict[str, int] = {}
     connections = 0
-    while time.monotonic() < deadline:
+    while outcome is None or time.monotonic() < deadline:
         with RawConnection(port) as connection:
             connections += 1
             connection.send(start)
             number = 0
-            while time.monotonic() < deadline and connection.send(burst(number)):
+            while (left_s := connection_deadline - time.monotonic()) > 0 and connection.send(burst(number), left_s):
                 number += 1
             connection.listen(0.05)
             ends[connection.outcome] = ends.get(connection.outcome, 0) + 1
             if outcome is None:
                 outcome = AttackOutcome(connection.outcome, frames=number * frames_of_burst)
-    assert outcome is not None
+        connection_deadline = deadline
     outcome.connections, outcome.ends = connections, ends
     return outcome
 
@@ -148,7 +156,7 @@ def huge_message(port: int, seconds: float) -> AttackOutcome:
         one = 2 * number + 1
         return h2.headers(one, block) + h2.data(one, promise)
 
-    return flood(port, seconds, b"", burst, 2)
+    return flood(port, seconds, b"", burst, 2, is_tolerated=True)
 
 
 def hold_open(connections: list[RawConnection], deadline: float) -> None:
@@ -284,7 +292,7 @@ def many_streams(port: int, seconds: float) -> AttackOutcome:
         ids = range(number * BURST * 2 + 1, (number + 1) * BURST * 2 + 1, 2)
         return b"".join(h2.headers(one, block) for one in ids)
 
-    return flood(port, seconds, b"", burst)
+    return flood(port, seconds, b"", burst, is_tolerated=True)
 
 
 def many_watchers(port: int, seconds: float) -> AttackOutcome:
@@ -295,7 +303,7 @@ def many_watchers(port: int, seconds: float) -> AttackOutcome:
         ids = range(number * BURST * 2 + 1, (number + 1) * BURST * 2 + 1, 2)
         return b"".join(h2.headers(one, block) + h2.data(one, create) for one in ids)
 
-    return flood(port, seconds, b"", burst, 2 * BURST)
+    return flood(port, seconds, b"", burst, 2 * BURST, is_tolerated=True)
 
 
 ATTACKS: dict[str, Attack] = {

@@ -23,7 +23,7 @@ from harness.pki import Authority
 from harness.processes import Cluster, ServerProcess
 from harness.products import under_test
 from harness.tls_servers import tls_server
-from tests.abuse.attacks import BIG_KEY, UNDER_TLS, AttackOutcome
+from tests.abuse.attacks import BIG_KEY, DISCONNECT_TIMEOUT_S, UNDER_TLS, AttackOutcome
 
 CALL_TIMEOUT_S = 20.0
 BIG_BYTES = 1_000_000
@@ -150,7 +150,7 @@ def run_attack(attack: str, server: ServerProcess, bystander: Bystander, seconds
     client = threading.Thread(target=bystander.watch, args=(during, ended))
     client.start()
     try:
-        output, _ = process.communicate(timeout=seconds + 60)
+        output, _ = process.communicate(timeout=seconds + DISCONNECT_TIMEOUT_S + 60)
     finally:
         process.kill()
         ended.set()
