@@ -67,11 +67,20 @@ def member(number: int, port: int, network: TcpNetwork) -> tuple[PeerTransport, 
 
 @asynccontextmanager
 async def running(*transports: PeerTransport) -> AsyncIterator[None]:
+    """Run the transports for the duration of the block, and leave no connection open."""
+    own_tasks = asyncio.all_tasks()
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(transport.run()) for transport in transports]
         yield
+        # asyncio leaks a connection that it accepts in the iteration before the listener closes.
+        # Stop dialling, and allow one iteration to accept the last connection and one to set it up.
+        for transport in transports:
+            transport.set_peers({})
+        for _ in range(2):
+            await asyncio.sleep(0)
         for task in tasks:
             task.cancel()
+    await until(lambda: asyncio.all_tasks() <= own_tasks)  # asyncio may still be running a handshake
 
 
 def test_https_stays_with_the_address() -> None:
@@ -121,7 +130,6 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         second, heard_second = member(2, two, TcpNetwork(theirs))
         first.set_peers({2: [f"https://127.0.0.1:{two}"]})
         second.set_peers({1: [f"https://127.0.0.1:{one}"]})
-        own_tasks = asyncio.all_tasks()
         async with running(first, second):
             # Nor does the first member trust the second's listener.
             untrusted = "verification failed"
@@ -133,8 +141,6 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
             assert not first.connected_peers()
             assert not second.connected_peers()
             assert not first.inbound_members()
-        # Both members keep redialling, so asyncio may still be running a handshake that it accepted.
-        await until(lambda: asyncio.all_tasks() <= own_tasks)
 
     run(main())
     assert any("verification failed" in one for one in reasons)
@@ -152,7 +158,7 @@ def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:
         second.set_peers({1: [f"http://127.0.0.1:{one}"]})
         async with running(first, second):
             await until(lambda: heard.disconnected and refusals.failure_count)
-        assert not first.inbound_members()
+            assert not first.inbound_members()
 
     run(main())
 
