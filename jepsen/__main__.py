@@ -123,6 +123,7 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
 @click.option("--rate", "rate_per_s", default=suite.Options.rate_per_s, show_default=True)
 @click.option("--memory-mb", default=suite.Options.memory_mb, show_default=True, help="Memory per server.")
 @click.option("--disk-mb", default=suite.Options.disk_mb, show_default=True, help="Disk size per server.")
+@click.option("--slow-machine", is_flag=True, help="Lengthen all time limits, and allow timeouts during attacks.")
 @click.option("--out", "directory", type=click.Path(path_type=Path), default=None)
 def noisy(**fields: object) -> None:
     """Run hostile SQL users beside a Kubernetes-like load, on capped memory and small disks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -14,6 +15,8 @@ from jepsen.noisy.pressure import DISK_FULL
 NOSPACE = "etcdserver: mvcc: database space exceeded"
 WRITES = frozenset({"txn", "grant", "revoke", "compact", "login"})
 BETWEEN = "between phases"
+OVERLOAD = re.compile(r"deadline.exceeded|timed out|too many requests|revision has been compacted", re.IGNORECASE)
+"""The errors of a correct server that lacks CPU time. A slow paginated list outlives its revision."""
 
 
 def phase_finder(events: Sequence[Event]) -> Callable[[int], str]:
@@ -35,8 +38,13 @@ def is_nospace(operation: Operation) -> bool:
     return operation.f in WRITES and error.endswith(NOSPACE)
 
 
-def check_requests(operations: Sequence[Operation], events: Sequence[Event]) -> Result:
-    """Require that every request succeeds, except by NOSPACE from an attack until its recovery."""
+def check_requests(
+    operations: Sequence[Operation], events: Sequence[Event], *, allows_overload: bool = False
+) -> Result:
+    """Require that every request succeeds, except by NOSPACE from an attack until its recovery.
+
+    With ``allows_overload``, a request may also fail from overload in that period.
+    """
     result = Result("etcd requests", operations=len(operations))
     phase_at = phase_finder(events)
     for operation in operations:
@@ -45,9 +53,10 @@ def check_requests(operations: Sequence[Operation], events: Sequence[Event]) -> 
         completion = operation.completion
         began = phase_at(operation.invocation.time_ns)
         ended = began if completion is None else phase_at(completion.time_ns)
-        if is_nospace(operation) and not {began, ended} <= {QUIET, f"after {QUIET}", BETWEEN}:
-            continue
         error = "no response" if completion is None else completion.error
+        is_allowed = is_nospace(operation) or (allows_overload and OVERLOAD.search(error or ""))
+        if is_allowed and not {began, ended} <= {QUIET, f"after {QUIET}", BETWEEN}:
+            continue
         result.add(f"{operation.f} failed", f"{ended}, on {operation.node}: {error}", operation)
     return result
 

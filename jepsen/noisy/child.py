@@ -27,7 +27,8 @@ class ChildFailed(Exception):
 class Child:
     """The suite's end of a client process; a context manager that kills the process."""
 
-    def __init__(self, module: str, ledger: ResourceLedger) -> None:
+    def __init__(self, module: str, ledger: ResourceLedger, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         self._module = module
         self._ledger = ledger
         self._process = subprocess.Popen(
@@ -55,8 +56,8 @@ class Child:
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
         response = b""
         while not response.endswith(b"\n"):
-            if not select.select([self._process.stdout], [], [], RESPONSE_TIMEOUT_S)[0]:
-                raise ChildFailed(f"{self._module} did not respond in {RESPONSE_TIMEOUT_S} s")
+            if not select.select([self._process.stdout], [], [], self._timeout_s)[0]:
+                raise ChildFailed(f"{self._module} did not respond in {self._timeout_s} s")
             chunk = self._process.stdout.read(1 << 16)
             if not chunk:
                 raise ChildFailed(f"{self._module} ended unexpectedly")

@@ -20,7 +20,7 @@ from harness.etcd_client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.history import INFO, OK
 from jepsen.noisy.accounts import KUBERNETES, REGISTRY, ROOT, etcd_client
 from jepsen.noisy.child import messages
-from jepsen.noisy.load import TIMEOUT_S, Load, Step
+from jepsen.noisy.load import Load, Step
 from jepsen.workloads.requests import send_op, send_txn
 from jepsen.workloads.session import Reply
 from jepsen.workloads.watch import watch_response_json
@@ -53,7 +53,8 @@ class Kubernetes(Load):
             for login in (KUBERNETES, ROOT)
         )
         first = next(iter(self.members))
-        self._lease = self._clients[first].call(rpc.LeaseGrantRequest(TTL=LEASE_TTL_S)).ID
+        grant = rpc.LeaseGrantRequest(TTL=LEASE_TTL_S * self.time_factor)
+        self._lease = self._clients[first].call(grant, self.timeout_s).ID
         for start in range(0, len(PODS), PAGE_KEYS):
             puts = [self._put(key) for key in PODS[start : start + PAGE_KEYS]]
             self._txn(first, {"compare": [], "success": puts, "failure": []}, None)
@@ -77,7 +78,7 @@ class Kubernetes(Load):
         self._txn(next(iter(self.members)), last, None)
         for name in self.members:
             self._range(name, {"key": REGISTRY, "range_end": REGISTRY_END}, None)
-        deadline = time.monotonic() + CONVERGE_S
+        deadline = time.monotonic() + CONVERGE_S * self.time_factor
         for watch in self._watches:
             watch.finish(self._mod_revisions.get(LAST_KEY, 0), deadline)
 
@@ -106,7 +107,7 @@ class Kubernetes(Load):
 
     def _txn(self, member: str, txn: dict[str, Any], due_ns: int | None) -> None:
         def send() -> Reply:
-            reply = send_txn(self._clients[member], txn, TIMEOUT_S)
+            reply = send_txn(self._clients[member], txn, self.timeout_s)
             return Reply(unpadded(reply.value), reply.extra)
 
         reply = self.record("txn", send, due_ns, value=unpadded(txn), node=member)
@@ -138,7 +139,7 @@ class Kubernetes(Load):
         op = {"op": "range", **fields}
 
         def send() -> Reply:
-            reply = send_op(self._clients[member], op, TIMEOUT_S)
+            reply = send_op(self._clients[member], op, self.timeout_s)
             return Reply(unpadded(reply.value), reply.extra)
 
         return self.record("range", send, due_ns, value=op, node=member)
@@ -147,7 +148,7 @@ class Kubernetes(Load):
         member = self._member(random)
 
         def renew() -> Reply:
-            if self._clients[member].keep_alive(self._lease, TIMEOUT_S).TTL <= 0:
+            if self._clients[member].keep_alive(self._lease, self.timeout_s).TTL <= 0:
                 raise RpcFailed("NOT_FOUND", "the lease expired although it was kept alive")
             return Reply()
 
@@ -155,15 +156,16 @@ class Kubernetes(Load):
 
     def _grant_and_revoke(self, random: Random, due_ns: int) -> None:
         member, lease = self._member(random), random.randrange(1, 1 << 62)
-        grant = _call(self._clients[member], rpc.LeaseGrantRequest(ID=lease, TTL=LEASE_TTL_S))
+        request = rpc.LeaseGrantRequest(ID=lease, TTL=LEASE_TTL_S * self.time_factor)
+        grant = _call(self._clients[member], request, self.timeout_s)
         if self.record("grant", grant, due_ns, node=member):
-            revoke = _call(self._clients[member], rpc.LeaseRevokeRequest(ID=lease))
+            revoke = _call(self._clients[member], rpc.LeaseRevokeRequest(ID=lease), self.timeout_s)
             self.record("revoke", revoke, time.monotonic_ns(), node=member)
 
     def _probe(self, random: Random, due_ns: int) -> None:
         member, check = self._member(random), random.choice(["livez", "readyz"])
         address = self.members[member][random.choice(["client", "metrics"])]
-        self.record(check, lambda: _probe(address, check), due_ns, value=address, node=member)
+        self.record(check, lambda: _probe(address, check, self.timeout_s), due_ns, value=address, node=member)
 
     def _compact(self) -> None:
         revisions: deque[int] = deque(maxlen=RETAINED_INTERVALS)
@@ -171,11 +173,15 @@ class Kubernetes(Load):
         for member in itertools.cycle(self.members):
             if self.stopping.wait(COMPACTION_INTERVAL_S):
                 return
-            revisions.append(self._revision)
+            revisions.append(self._compactable_revision())
             if len(revisions) == RETAINED_INTERVALS and revisions[0] > compacted:
                 compacted = revisions[0]
-                compact = _call(self._roots[member], rpc.CompactionRequest(revision=compacted))
+                compact = _call(self._roots[member], rpc.CompactionRequest(revision=compacted), self.timeout_s)
                 self.record("compact", compact, time.monotonic_ns(), value=compacted, node=member)
+
+    def _compactable_revision(self) -> int:
+        """Return the latest revision or, on a slow machine, the latest that every watch has received."""
+        return self._revision if self.time_factor == 1 else min(watch.newest for watch in self._watches)
 
     def _take_snapshots(self) -> None:
         for member, method in zip(itertools.cycle(self.members), itertools.cycle(SNAPSHOT_METHODS)):
@@ -186,13 +192,14 @@ class Kubernetes(Load):
     def _take_snapshot(self, member: str, method: str) -> None:
         """Connect, log in and download a snapshot, as a backup job does."""
         client = etcd_client(self.members[member]["client"])
+        timeout_s = SNAPSHOT_TIMEOUT_S * self.time_factor
 
         def log_in() -> Reply:
-            client.use_token(client.log_in(ROOT, SNAPSHOT_TIMEOUT_S))
+            client.use_token(client.log_in(ROOT, timeout_s))
             return Reply()
 
         def download() -> Reply:
-            with client.download(method, b"", SNAPSHOT_TIMEOUT_S) as chunks:
+            with client.download(method, b"", timeout_s) as chunks:
                 return Reply(sum(map(len, chunks)))
 
         if self.record("login", log_in, None, node=member):
@@ -219,7 +226,7 @@ class Watch:
         )
         self._stream.send(rpc.WatchRequest(create_request=create))
         self._until: int | None = None
-        self._newest = 0
+        self.newest = 0
         self._thread = _started(self._receive)
 
     def _receive(self) -> None:
@@ -232,7 +239,7 @@ class Watch:
                     error = f"the server canceled the watch: {response}"
                     break
                 if response.events:
-                    self._newest = response.events[-1].kv.mod_revision
+                    self.newest = response.events[-1].kv.mod_revision
         except RpcFailed as refused:
             error = str(refused)
         value = {**self._fields, "responses": responses}
@@ -243,7 +250,7 @@ class Watch:
 
     def finish(self, revision: int, deadline: float) -> None:
         """End the watch. The checker requires every event up to ``revision``."""
-        while self._thread.is_alive() and self._newest < revision and time.monotonic() < deadline:
+        while self._thread.is_alive() and self.newest < revision and time.monotonic() < deadline:
             time.sleep(0.02)
         self._until = revision
         self._stream.cancel()
@@ -265,12 +272,12 @@ def _logged_in(address: str, login: Login) -> EtcdClient:
     return client
 
 
-def _call(client: EtcdClient, request: Any) -> Callable[[], Reply]:
-    return lambda: Reply(extra={"revision": client.call(request, TIMEOUT_S).header.revision})
+def _call(client: EtcdClient, request: Any, timeout_s: float) -> Callable[[], Reply]:
+    return lambda: Reply(extra={"revision": client.call(request, timeout_s).header.revision})
 
 
-def _probe(address: str, check: str) -> Reply:
-    connection = HTTPConnection(address, timeout=TIMEOUT_S)
+def _probe(address: str, check: str, timeout_s: float) -> Reply:
+    connection = HTTPConnection(address, timeout=timeout_s)
     try:
         connection.request("GET", f"/{check}")
         response = connection.getresponse()

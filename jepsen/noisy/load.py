@@ -35,6 +35,8 @@ class Load:
     def __init__(self, config: Mapping[str, Any]) -> None:
         self.members: dict[str, dict[str, str]] = config["members"]
         self.history = HistoryWriter(config["history"], keep=False)
+        self.time_factor: int = config["time_factor"]
+        self.timeout_s = TIMEOUT_S * self.time_factor
         self.stopping = threading.Event()
         self.processes = itertools.count()
         self._rate_per_s: float = config["rate_per_s"]

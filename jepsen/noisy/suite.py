@@ -26,11 +26,11 @@ from jepsen.nodes.machine import describe_machine
 from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import SERVER_OPTIONS, find_product
 from jepsen.noisy import accounts, checks, phases
-from jepsen.noisy.child import Child, ChildFailed
+from jepsen.noisy.child import RESPONSE_TIMEOUT_S, Child, ChildFailed
 from jepsen.noisy.load import FINISH
 from jepsen.noisy.machines import Machine, observed
 from jepsen.noisy.pressure import missing_pressure
-from jepsen.noisy.recovery import NotRecovered, recover
+from jepsen.noisy.recovery import RECOVERY_LIMIT_S, NotRecovered, recover
 from jepsen.noisy.report import latencies
 from jepsen.noisy.sandbox import PrivateLoopback
 from jepsen.run import OUTCOME_FILE, copy_logs, last_commit, results_directory, verdict
@@ -43,11 +43,18 @@ POLL_S = 0.5
 SETTLE_S = 0.5
 CHECK_LIMIT_S = 300.0
 LOADS = ("kubernetes", "tenant")
+SLOW_MACHINE_FACTOR = 10
+SLOW_MACHINE_ELECTION_MS = 30_000
+"""The servers derive their request timeout from the election timeout."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """The parameters of a run. ``quiet`` and ``together`` last twice as long as other phases."""
+    """The parameters of a run. ``quiet`` and ``together`` last twice as long as other phases.
+
+    With ``slow_machine``, the verdict does not depend on how much CPU time the run gets: all time
+    limits are longer, and requests may fail from overload during an attack.
+    """
 
     phases: tuple[str, ...] = ()
     phase_s: float = 15.0
@@ -57,6 +64,12 @@ class Options:
     memory_mb: int = 512
     disk_mb: int = 800
     directory: Path | None = None
+    slow_machine: bool = False
+
+    @property
+    def time_factor(self) -> int:
+        """The factor for every time limit of the suite and its clients."""
+        return SLOW_MACHINE_FACTOR if self.slow_machine else 1
 
 
 def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]:
@@ -102,7 +115,7 @@ class Suite:
         server = find_product(self._options.product, together=True)
         parts = server, PrivateLoopback(), self._ledger, members
         # The server lengthens its default election timeout under overload, but not an explicit one.
-        settings = replace(SERVER_OPTIONS, election_ms=None)
+        settings = replace(SERVER_OPTIONS, election_ms=SLOW_MACHINE_ELECTION_MS if self._options.slow_machine else None)
         with Cluster(*parts, options=settings, prepare=self._prepare) as cluster:
             try:
                 cluster.start(MEMBERS)
@@ -120,17 +133,20 @@ class Suite:
         sizes = self._options.memory_mb * 10**6, self._options.disk_mb * 10**6
         self._machines.append(Machine(node, *sizes, self._ledger))
 
+    def _child(self, module: str) -> Child:
+        return Child(module, self._ledger, RESPONSE_TIMEOUT_S * self._options.time_factor)
+
     def _start_loads(self, stack: ExitStack) -> None:
         members = {
             node.name: {"client": node.address.client, "metrics": f"{node.address.host}:{node.address.metrics_port}"}
             for node in self._nodes
         }
-        self._loads = [stack.enter_context(Child(name, self._ledger)) for name in LOADS]
+        self._loads = [stack.enter_context(self._child(name)) for name in LOADS]
         rates = self._options.rate_per_s, TENANT_RATE_PER_S
         for name, load, rate_per_s in zip(LOADS, self._loads, rates, strict=True):
             history = str(self._directory / f"{name}.jsonl")
             config = {"members": members, "history": history, "rate_per_s": rate_per_s}
-            load.call({**config, "seed": self._options.seed})
+            load.call({**config, "seed": self._options.seed, "time_factor": self._options.time_factor})
 
     def _run_phases(self) -> None:
         leadership = self._leadership()
@@ -174,7 +190,7 @@ class Suite:
         for machine in self._machines:
             machine.delete_filler()
         try:
-            recover(self._nodes, databases)
+            recover(self._nodes, databases, RECOVERY_LIMIT_S * self._options.time_factor)
         except NotRecovered as error:
             record["recovery_error"] = str(error)
         record["recovery_s"] = round(time.monotonic() - began_s, 1)
@@ -197,7 +213,7 @@ class Suite:
         if phase == phases.QUIET:
             return []
         roles = [phase, *([phases.CONNECTIONS, phases.LOGINS] if phase == phases.TOGETHER else [])]
-        attackers = [stack.enter_context(Child("attacker", self._ledger)) for _ in roles]
+        attackers = [stack.enter_context(self._child("attacker")) for _ in roles]
         addresses = [node.address.client for node in self._nodes]
         for role, attacker in zip(roles, attackers, strict=True):
             attacker.call({"phase": role, "addresses": addresses, "seed": self._options.seed})
@@ -212,7 +228,7 @@ class Suite:
             self._wait(1.5 * self._options.phase_s)
         for machine in self._machines:
             machine.is_filling = phases.FILL_BY_PROGRAM in phases.parts(phase)
-        deadline = time.monotonic() + EXTENSION_S
+        deadline = time.monotonic() + EXTENSION_S * self._options.time_factor
         while self._observe(phase, attackers)["missing"] and time.monotonic() < deadline:
             if not self._wait(POLL_S):
                 break
@@ -259,8 +275,8 @@ class Suite:
         replayed = [operation for operation in etcd if operation.f in KV_FUNCTIONS or operation.f == "watch"]
         checked = [
             checks.check_servers(self._records, self._options.memory_mb * 10**6),
-            checks.check_requests(etcd, etcd_events),
-            check_watches(replayed, etcd_events, time_limit_s=CHECK_LIMIT_S),
+            checks.check_requests(etcd, etcd_events, allows_overload=self._options.slow_machine),
+            check_watches(replayed, etcd_events, time_limit_s=CHECK_LIMIT_S * self._options.time_factor),
             check_sets([operation for operation in tenant if operation.f != "lookup"]),
             checks.check_pressure(self._records),
         ]

@@ -12,7 +12,7 @@ import dqlite_py
 from harness.etcd_client import RpcFailed
 from jepsen.noisy.accounts import TENANT, connect
 from jepsen.noisy.child import messages
-from jepsen.noisy.load import TIMEOUT_S, Load, Step
+from jepsen.noisy.load import Load, Step
 from jepsen.workloads.session import Reply
 
 CONNECTIONS_PER_MEMBER = 2
@@ -25,7 +25,7 @@ class Tenant(Load):
         self._elements = itertools.count()
         self._pool: queue.SimpleQueue[dqlite_py.Connection] = queue.SimpleQueue()
         for member in [*self.members.values()] * CONNECTIONS_PER_MEMBER:
-            self._pool.put(connect(TENANT, member["client"], TENANT, TIMEOUT_S))
+            self._pool.put(connect(TENANT, member["client"], TENANT, self.timeout_s))
         return {self._add: 1, self._look_up: 1}
 
     def close(self) -> None:
@@ -49,7 +49,7 @@ class Tenant(Load):
 
     def _run(self, statement: str, parameters: Sequence[Any] = ()) -> list[Any]:
         try:
-            connection = self._pool.get(timeout=TIMEOUT_S)
+            connection = self._pool.get(timeout=self.timeout_s)
         except queue.Empty:
             raise RpcFailed("RESOURCE_EXHAUSTED", "all connections are busy") from None
         try:

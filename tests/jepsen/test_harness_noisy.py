@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +24,10 @@ SEED = 1
 SHORT = ("--seconds=1", "--rate=30", "--disk-mb=300")
 
 
-def run_suite(directory: Path, *flags: str) -> tuple[int, dict[str, Any]]:
+def run_suite(directory: Path, *flags: str, launcher: Sequence[str] = ()) -> tuple[int, dict[str, Any]]:
     requires(Requirement("network-namespaces", sandbox.unavailable))
     command = [sys.executable, "-m", "jepsen", "noisy", f"--seed={SEED}", f"--out={directory}"]
-    with subprocess.Popen([*command, *flags], cwd=REPOSITORY) as suite:
+    with subprocess.Popen([*launcher, *command, *flags], cwd=REPOSITORY) as suite:
         try:
             suite.wait()
         finally:
@@ -33,12 +35,19 @@ def run_suite(directory: Path, *flags: str) -> tuple[int, dict[str, Any]]:
     return suite.returncode, json.loads((directory / OUTCOME_FILE).read_text())
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 def test_etcd_requests_succeed_beside_all_attacks_and_on_full_disks(tmp_path: Path) -> None:
-    code, outcome = run_suite(tmp_path, *SHORT, "--phase=fill-by-inserts", "--phase=together")
+    """Requests may time out during an attack, which the long test below does not allow."""
+    # The attacks run hundreds of threads, which would starve concurrent tests on every CPU.
+    one_cpu = ["taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))]
+    phases = "--phase=fill-by-inserts", "--phase=together"
+    code, outcome = run_suite(tmp_path, *SHORT, *phases, "--slow-machine", launcher=one_cpu)
     assert (code, outcome["verdict"]) == (0, "valid")
     assert [record["phase"] for record in outcome["phases"]] == [QUIET, "fill-by-inserts", "together"]
-    assert outcome["etcd"]["together"]["requests"] > 30
+    checkers = {result["checker"] for result in outcome["results"] if result["operations"]}
+    assert checkers == {"servers", "etcd requests", "watch", "set-full", "pressure"}
+    together = outcome["etcd"]["together"]
+    assert together["requests"] - together["failed"] > 30
 
 
 @pytest.mark.long

@@ -73,6 +73,29 @@ def test_only_a_write_during_an_attack_may_fail_and_only_by_nospace(
     assert check_requests(pair_events(events), events).valid is is_allowed
 
 
+@pytest.mark.parametrize(
+    ("mark", "error", "is_allowed"),
+    [
+        (("start", "sorts"), "DEADLINE_EXCEEDED: Deadline Exceeded", True),
+        (("stop", "sorts"), "UNAVAILABLE: etcdserver: request timed out", True),
+        (("start", "sorts"), "HTTP 503: [-]linearizable_read failed: context deadline exceeded", True),
+        (("start", "quiet"), "DEADLINE_EXCEEDED: Deadline Exceeded", False),
+        (("recovered", "sorts"), "DEADLINE_EXCEEDED: Deadline Exceeded", False),
+        (("start", "sorts"), "UNAVAILABLE: etcdserver: no leader", False),
+        (("start", "sorts"), "UNAVAILABLE: Socket closed", False),
+        (("start", "sorts"), "INTERNAL: out of memory", False),
+    ],
+)
+def test_only_a_slow_machine_excuses_overload_and_only_during_an_attack(
+    script: Script, mark: tuple[str, str], error: str, is_allowed: bool
+) -> None:
+    script.mark(*mark)
+    script.request("txn", error)
+    events = script.history.events
+    assert check_requests(pair_events(events), events, allows_overload=True).valid is is_allowed
+    assert check_requests(pair_events(events), events).valid is False
+
+
 def test_latency_includes_the_delay_and_excludes_nospace_refusals(script: Script) -> None:
     script.mark("start", "quiet")
     script.request("txn", ms=10)
