@@ -122,8 +122,9 @@ def test_a_transaction_may_have_many_statements_and_rows(send: Send) -> None:
     *results, selected, _ = send("request", ["BEGIN", *inserts, "SELECT a FROM t", "END"]).results
     assert sum("error" in one for one in results) == 296
     assert selected["values"] == [[number] for number in range(1, 2500)]
-    blobs = ["SELECT zeroblob(15000000)"] * 3
-    assert failed(send("request", ["BEGIN", "DELETE FROM t", *blobs, "COMMIT"])) == [True] * 6
+    # More than 32 MiB in total. On a slow CPU, a few large values would stall the leader until it is deposed.
+    blobs = ["SELECT zeroblob(500000)"] * 68
+    assert failed(send("request", ["BEGIN", "DELETE FROM t", *blobs, "COMMIT"])) == [True] * 71
     assert len(column(send)) == 2499
 
 
