@@ -125,8 +125,7 @@ release-check: $(DEV)
 	$(BIN)/python -m tests.surface
 	$(MAKE) coverage
 
-# A fixed hash seed keeps the iteration order of sets from changing the course of a simulation.
-COVERAGE_RUN := PYTHONHASHSEED=0 $(BIN)/python -m coverage run
+COVERAGE_RUN := $(BIN)/python -m coverage run
 # Server processes are not measured. The transcripts are left out because they may be absent.
 COVERAGE_TESTS := -m 'not process' --ignore=tests/raft/test_raft_transcripts.py \
 	$(addprefix tests/,raft journal vfs sqlite replica backup changes cluster peers simulation sql)

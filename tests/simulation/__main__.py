@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
-import os
 import subprocess
 import sys
 import time
@@ -78,8 +77,6 @@ def main() -> int:
     console = Console()
     total, done, failed = Coverage(), 0, 0
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    # The workers inherit this. A run depends on string hashes, which otherwise differ in every process.
-    os.environ.setdefault("PYTHONHASHSEED", "0")
     context = multiprocessing.get_context("spawn")
     with Progress(*columns, console=console) as progress, context.Pool(options.processes) as pool:
         bar = progress.add_task("seeds", total=options.seeds)

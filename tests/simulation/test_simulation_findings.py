@@ -12,6 +12,7 @@ import pytest
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Role
+from dqlite_py.sql.client_liveness import ClientLiveness
 from tests.kit.fakes.single_etcd import SingleEtcd
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
@@ -28,6 +29,7 @@ from tests.kit.simulation.scenarios import (
     put_many,
     run_scenario,
 )
+from tests.kit.simulation.sql_cluster import NAME, SimTransaction, SqlCluster
 
 
 def test_a_read_waits_until_the_first_leader_has_created_the_tables() -> None:
@@ -300,3 +302,35 @@ def test_a_returning_member_follows_a_leader_that_is_not_in_its_member_list(tmp_
         assert cluster.leader is joiner
 
     run_scenario(tmp_path, scene)
+
+
+def test_the_leader_polls_for_disconnected_clients_in_a_fixed_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Seed 44120: the order followed the hashes of the transaction IDs, so each process had another run."""
+    polls: list[list[bytes]] = []
+
+    async def record_poll(_liveness: ClientLiveness, _member_id: int, transaction_ids: list[bytes]) -> list[bytes]:
+        polls.append(transaction_ids)
+        return []
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.databases.create(NAME)
+        holder = SimTransaction(leader)
+        await holder.begin()
+
+        async def wait_for_the_lock() -> None:
+            waiter = SimTransaction(others_than(cluster, leader)[0])
+            await waiter.begin()
+            await waiter.give_up()
+
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(10):
+                tasks.create_task(wait_for_the_lock())
+            await cluster.wait_for(lambda: any(len(poll) == 10 for poll in polls), "a poll for all waiters")
+            await holder.give_up()
+
+    monkeypatch.setattr(ClientLiveness, "ask_member_for_lost_clients", record_poll)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
+    assert polls == [sorted(poll) for poll in polls]
