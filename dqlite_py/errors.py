@@ -505,6 +505,10 @@ class AuthenticationFailed(RequestRefused):
     detail: str
 
 
+class PeerTooOld(AuthenticationFailed):
+    """The other member runs a release that is too old to form a cluster with this one."""
+
+
 class ReadInterrupted(DqliteError):
     """A database read was interrupted, for example by a rollback or a checkpoint.
 

@@ -10,7 +10,7 @@ from harness.processes import Cluster, ServerProcess
 from harness.products import TOKEN, Dqlite, EarlierDqlite, Product
 
 
-def released_server(commit: str = released.FIRST) -> Product:
+def released_server(commit: str = released.PREVIOUS) -> Product:
     """Return the server of a release, one of ``released.COMMITS``."""
     return EarlierDqlite(released.source(commit))
 
@@ -26,6 +26,16 @@ def restart_as(cluster: Cluster, member: ServerProcess, product: Product) -> Non
     assert member.terminate() == 0
     runs_as(cluster, member, product)
     member.start()
+
+
+def restart_all_as(cluster: Cluster, product: Product) -> None:
+    """Stop all running members, start ``product`` on the data of every member, and wait for a leader."""
+    for member in cluster.running():
+        assert member.terminate() == 0
+    for member in cluster.members:
+        member.hang_up()
+        runs_as(cluster, member, product)
+    cluster.start()
 
 
 CURRENT_SERVER = Dqlite()

@@ -19,7 +19,9 @@ from pathlib import Path
 FIRST = "26bb559"  # data format 1
 SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
 THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
-COMMITS = (FIRST, SECOND)  # the releases whose missing features the upgrade tests expect
+COMMITS = (FIRST, SECOND, THIRD)  # their data, backups and drivers work with the checkout
+PREVIOUS = COMMITS[-1]  # the only release that forms a cluster with the checkout
+OLDER = COMMITS[:-1]
 REPOSITORY = Path(__file__).resolve().parents[1]
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
@@ -28,7 +30,7 @@ class NotInClone(Exception):
     """The commit of a release is missing from this clone, for example a shallow one."""
 
 
-def source(commit: str = FIRST) -> Path:
+def source(commit: str = PREVIOUS) -> Path:
     """Return the directory that contains a release's ``dqlite_py``. Raises NotInClone."""
     named = os.environ.get("DQLITE_PY_TEST_CACHE")
     cache = Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
@@ -53,6 +55,6 @@ def source(commit: str = FIRST) -> Path:
     return place
 
 
-def environment(commit: str = FIRST) -> Mapping[str, str]:
+def environment(commit: str = PREVIOUS) -> Mapping[str, str]:
     """Return the variables under which ``python -m dqlite_py`` runs a release."""
     return dict(zip(VARIABLES, (str(source(commit)), "1"), strict=True))

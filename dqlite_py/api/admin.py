@@ -207,6 +207,7 @@ def _peer_messages(replica: Replica) -> list[pb.SeenMember]:
             version=versions.get(member.id, ""),
             sqlite=sqlite.get(member.id, ""),
             election_timeout_wanted_ms=timeouts_ms.get(member.id, 0),
+            is_too_old=member.id in replica.too_old_members(),
         )
         for member in replica.members()
         if member.id != replica.member_id

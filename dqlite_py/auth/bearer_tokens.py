@@ -99,7 +99,7 @@ class BearerTokens:
     async def issue(self, request: pb.IssueTokenRequest, caller: Caller | None) -> pb.IssueTokenResponse:
         """Generate a token on this member, and return it once its hash is committed.
 
-        Raises an AuthRefusal, or NotCapable if the leader's version has no bearer tokens.
+        Raises an AuthRefusal.
         """
         if len(request.description) > MAX_DESCRIPTION_CHARACTERS:
             raise TokenDescriptionTooLong

@@ -316,7 +316,7 @@ class DriverSession:
         """Send statements to the open transaction in one request, and return how many of them the
         leader ran.
 
-        The leader may run only the first few, or none; the caller sends the rest again. If a
+        The leader may run only the first few; the caller sends the rest again. If a
         statement fails, its error is raised, and the statements before it stay in effect. Result
         rows are discarded.
         """
@@ -324,7 +324,9 @@ class DriverSession:
         if self._deferred is not None:
             await self._upgrade(self._deferred)
         assert self._transaction is not None, "a batch needs an open transaction"
-        request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
+        request = sql_pb2.TransactRequest(
+            batch=sql_pb2.TransactRequest.Batch(statements=map(_statement, texts)), connection=self.session_state.state
+        )
         request.uses_temporary = self.may_have_temporary_objects and any(map(self.uses_temporary, texts))
         failure: list[exceptions.Error] = []
         try:

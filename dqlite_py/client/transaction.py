@@ -7,7 +7,7 @@ program cannot distinguish the new transaction from the lost one, and continues 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -26,14 +26,11 @@ MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
 _CALLBACK_STEP_BYTES = 256  # the result of a function counts as this many more bytes, but not as a request
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
-# The response of an older leader to a batch. It leaves the transaction open. The driver matches
-# this text and never shows it.
+# The response of a leader before 0.3.0 to a batch or to callbacks. It leaves the transaction open. The
+# driver matches this text and never shows it.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 TEMPORARY_LOST_MESSAGE = "the temporary tables of this connection were lost"  # servers use the same words
-CALLBACKS_UNSUPPORTED_MESSAGE = (
-    "the statement needs a Python function, a collation, an authorizer or a limit of this connection, but the "
-    "server runs an older version, which cannot call them: upgrade it"
-)
+OLDER_SERVER_MESSAGE = "the server runs an older version, which does not support this request: upgrade it to 0.3.0"
 # A function that calls its argument with a new idempotency key.
 WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
 
@@ -146,7 +143,6 @@ class ClientTransaction:
         self._ignores_temporary = False  # the connection has temporary objects, and the leader is older
         self.function_calls: sql_pb2.FunctionCalls | None = None  # that the latest statement is waiting for
         self.has_callbacks = False  # the leader has installed them, so every further statement needs them
-        self._sends_batches = True
         self._commit_status = ""  # the gRPC status of a failed commit
         self._servers = servers
         self._stream = stream
@@ -236,15 +232,6 @@ class ClientTransaction:
         begin.anew = True  # asks the leader for priority over new transactions
         return await self.start(self._servers, begin, None, self._temporary_copy)
 
-    def batch_request(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
-        """Build one request that runs all the statements in ``parts``.
-
-        If the leader is too old to accept batches, the request contains only the first statement.
-        """
-        if self._sends_batches:
-            return Request(batch=Request.Batch(statements=parts), connection=state)
-        return Request(execute=next(iter(parts)), connection=state)
-
     async def send(self, request: Request) -> None:
         """Send a statement or a blob write without waiting for the response.
 
@@ -258,7 +245,6 @@ class ClientTransaction:
             await self._send(request)
 
     def _require_idle(self) -> None:
-        # Older servers do not echo sequence numbers, so this check is what protects their clients.
         if self._pending is not None:
             self.abort()
             raise exceptions.transaction_lost_error("a statement was interrupted")
@@ -273,13 +259,10 @@ class ClientTransaction:
         Raises TransactionLost or the statement's own error. After the latter, ``is_open`` shows
         whether the transaction continues.
         """
-        needs_callbacks = self._pending is not None and self._pending.HasField("execute_with_callbacks")
         response = await self.receive_response()
-        if response.error.message == UNKNOWN_REQUEST_MESSAGE and needs_callbacks:
-            raise exceptions.generic_sqlite_error(CALLBACKS_UNSUPPORTED_MESSAGE)
-        if response.error.message == UNKNOWN_REQUEST_MESSAGE and self._sends_batches and self.is_open:
-            self._sends_batches = False
-        elif response.HasField("error"):
+        if response.error.message == UNKNOWN_REQUEST_MESSAGE:
+            raise exceptions.generic_sqlite_error(OLDER_SERVER_MESSAGE)
+        if response.HasField("error"):
             error = exceptions.from_statement_error(response.error)
             # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
             # transaction. That does not count as a loss.
@@ -473,7 +456,7 @@ def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
     """Return the (request, response) pairs to record for one request of a transaction.
 
     The driver uses the recorded pairs to rerun the transaction after a leader change. A batch
-    becomes one pair per statement, because the next leader may be too old to accept batches.
+    becomes one pair per statement, so that the results are compared one by one.
     """
     if not request.HasField("batch"):
         return [(request, response)]

@@ -27,7 +27,7 @@ from dqlite_py.cluster.join_protocol import (
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, derive_probe_key, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import join_pb2
-from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.peers.contract import PREVIOUS_RELEASE
 from dqlite_py.peers.frames import FrameError
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.core.catalog import unpack_member
@@ -114,14 +114,8 @@ def has_ever_served_clients(member: Member) -> bool:
     return bool(member.client_urls) or (member.is_witness and not member.is_learner)
 
 
-def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member]) -> str:
-    """Return why a witness may not join and what to do, or an empty string if it may join.
-
-    ``older`` are the members that are not known to support witnesses.
-    """
-    if older:
-        names = ", ".join(member.name or f"{member.id:x}" for member in older)
-        return f"every member must be running a version that supports witnesses; start or upgrade {names} first"
+def witness_rejection_reason(members: Sequence[Member]) -> str:
+    """Return why a witness may not join and what to do, or an empty string if it may join."""
     if witness := next((member for member in members if member.is_witness), None):
         return (
             f"the cluster already has the witness {witness.name} and cannot have a second one; to replace it, "
@@ -262,10 +256,6 @@ class JoinService:
         """Request the admission of an authenticated server, and return the leader's decision."""
         if malformed := join_request_error(request):
             return self._rejection(malformed, retry=False)
-        if request.is_witness and (older := self._replica.members_older_than(FeatureVersion.WITNESSES)):
-            # Checked before forwarding, because an older leader would admit the witness as a
-            # server. A retry may succeed: a member whose version is not known yet may be current.
-            return self._rejection(witness_rejection_reason((), older), retry=True)
         if (partner := self._unstarted_second_voter(request)) is not None:
             members = tuple(self._replica.members())
             return JoinResponse(self._replica.cluster_id, partner.id, members)
@@ -278,6 +268,7 @@ class JoinService:
                 return self._rejection(f"no response from the leader: {error}", retry=True)
             transient = TRANSIENT_ERRORS.get(type(error))
             return self._rejection(transient or str(error), retry=transient is not None)
+        # A leader of 0.3.0 appends a flag if its refusal is temporary.
         member_id, members, refusal, *retry = msgpack.unpackb(data)
         return JoinResponse(
             self._replica.cluster_id,
@@ -321,10 +312,9 @@ class JoinService:
         async with self._admitting:
             await self._replica.read_barrier()
             decision = decide_admission(self._replica.members(), request)
-            if request.is_witness and isinstance(decision, AddMember):
-                older = self._replica.members_older_than(FeatureVersion.WITNESSES)
-                if refusal := witness_rejection_reason(self._replica.members(), older):
-                    return _pack_decision(0, [], refusal, retry=bool(older))
+            is_new_witness = request.is_witness and isinstance(decision, AddMember)
+            if is_new_witness and (refusal := witness_rejection_reason(self._replica.members())):
+                return _pack_decision(0, [], refusal)
             while isinstance(decision, ReplaceMember):
                 if not await self._is_abandoned(decision.member):
                     return _pack_decision(0, [], decision.reason)
@@ -394,8 +384,8 @@ class JoinService:
         return added.id
 
 
-def _pack_decision(member_id: int, members: list[list[Any]], refusal: str, *, retry: bool = False) -> bytes:
-    data: bytes = msgpack.packb([member_id, members, refusal, *([True] if retry else [])])
+def _pack_decision(member_id: int, members: list[list[Any]], refusal: str) -> bytes:
+    data: bytes = msgpack.packb([member_id, members, refusal])
     return data
 
 
@@ -505,8 +495,6 @@ async def ping_member(replica: ReplicaPort, member_id: int) -> bool:
     """Return whether a member responds on its peer port, whether or not it serves clients yet."""
     try:
         await replica.call_member(member_id, PING_PEER_CALL, b"", PING_TIMEOUT_S)
-    except errors.PeerFailed:
-        return True  # an earlier version replies that it does not know the call
     except (errors.RequestRefused, errors.OutcomeUnknown):
         return False
     return True
@@ -531,6 +519,7 @@ class LearnerPromoter:
       because it would count towards the quorum without running.
     - If such a learner was admitted through a join and misses all pings for ``abandoned_after_s``,
       it is removed. A member that an operator added is never removed.
+    - It is removed at once if its release is too old. A join request does not show the release.
     - A learner that was unreachable must be stable for a while first, because in a small cluster
       writes would stall whenever it drops out.
     - A member that was explicitly added as a learner is left for the operator to promote.
@@ -584,6 +573,10 @@ class LearnerPromoter:
     async def _check_learner(self, member: Member, state: _LearnerState) -> None:
         if member.is_leaving:
             await self._remove(member, "its removal had been interrupted")
+            return
+        is_joining = member.is_self_joined and not has_ever_served_clients(member)
+        if is_joining and member.id in self._replica.too_old_members():
+            await self._remove(member, f"it runs a release before {PREVIOUS_RELEASE}; upgrade it, and join it again")
             return
         is_alive = await ping_member(self._replica, member.id)
         now_s = asyncio.get_running_loop().time()

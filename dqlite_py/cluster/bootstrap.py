@@ -339,7 +339,8 @@ class ClusterBootstrap:
 
         Returns this server's initial state as a member, or None if it has to try again.
         """
-        step = next_bootstrap_step(self._own, self._roster, await self._probe_all())
+        replies = await self._probe_all()
+        step = next_bootstrap_step(self._own, self._roster, replies)
         match step:
             case CreateCluster():
                 second_step = next_bootstrap_step(self._own, self._roster, await self._probe_all())
@@ -349,6 +350,7 @@ class ClusterBootstrap:
                 log.info("starting as an initial member of the new cluster")
                 return founder_state(step.own_member, step.origin, token)
             case RequestAdmission():
+                await self._require_supported_releases(replies)
                 return await self._request_admission(step.via_servers)
             case WaitAndRetry():
                 self._wait_logger.update(step.reason)
@@ -411,6 +413,12 @@ class ClusterBootstrap:
         token = self._credential.token or ClusterToken.generate(self._random_bytes)
         own = next(one for one in members if one.name == self._own.name)
         return founder_state(own, origin, token)
+
+    async def _require_supported_releases(self, replies: Mapping[str, ProbeReply]) -> None:
+        """Raise StartRefused if a member that has replied runs a release that is too old."""
+        for name, urls in self._roster.servers:
+            if isinstance(reply := replies.get(name), ExistingMemberReply):
+                await peer_probe.require_supported_release(self._network, urls, reply.cluster_id, reply.member_id)
 
     async def _request_admission(self, via_servers: Sequence[str]) -> InitialState | None:
         """Request admission through each member in turn; return None if not admitted yet."""

@@ -24,12 +24,13 @@ from dqlite_py.cluster.ca_names import is_witness_certificate
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, MemberWithoutData
 from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import join_cluster
-from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES
+from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES, require_supported_release
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, JoinConfig, MemberConfig, ServerConfig, TlsConfig
 from dqlite_py.config.endpoint import TCP_SCHEMES
-from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
+from dqlite_py.errors import DqliteError, InvalidSetting, PeerTooOld, StartRefused
 from dqlite_py.journal.datadir import MISSING_MEMBER_FILE, DataDir, MemberIdentity
+from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import PeerIdentity
 from dqlite_py.peers.frames import decode_frame_body, read_frame_body
 from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, Handshaker
@@ -197,17 +198,17 @@ class FirstStart:
             return await self._join_as_witness(status, token)
         client_urls = () if config.join.witness else own.advertise_client_urls
         request = JoinRequest(own.name, own.advertise_peer_urls, client_urls)
-        dialling = None if self._peer_tls is None else self._peer_tls.client_context
         response = await join_cluster(
-            config.join.server,
-            token,
-            request,
-            secrets.token_bytes,
-            own=self._join_tls,
-            check_peers=lambda member_urls: joiner.require_peers_accept_certificate(member_urls, peer, dialling),
+            config.join.server, token, request, secrets.token_bytes, own=self._join_tls, check_peers=self._check_member
         )
         identity = MemberIdentity(response.cluster_id, response.member_id, own.name)
         return initial_state.joiner_state(identity, response.members, token)
+
+    async def _check_member(self, member: join_pb2.ChallengeResponse) -> None:
+        """Raise StartRefused if this server could not connect to a member's peer port after joining."""
+        dialling = None if self._peer_tls is None else self._peer_tls.client_context
+        await joiner.require_peers_accept_certificate(member.peer_urls, self._config.security.peer, dialling)
+        await require_supported_release(self._network, member.peer_urls, member.cluster_id, member.member_id)
 
     async def _status_for_witness(self, token: ClusterToken) -> Mapping[str, Any] | None:
         """Fetch the CA status and member list that a witness needs to join the cluster.
@@ -453,7 +454,8 @@ async def _authenticate_dialer(
     identity = PeerIdentity(missing.cluster_id, missing.member_id)
     handshaker = Handshaker(identity, credential.token.key, random, MAX_FIRST_FRAME_BYTES)
     try:
-        await handshaker.accept(stream, first)
+        return await handshaker.accept(stream, first) is not None
+    except PeerTooOld:
+        return True  # it has proven the token, so its cluster exists
     except DqliteError:
         return False
-    return True

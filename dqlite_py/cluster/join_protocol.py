@@ -49,10 +49,7 @@ class JoinRequest:
 
     @property
     def is_witness(self) -> bool:
-        """Whether the server joins as a witness, which it signals by having no client URLs.
-
-        Versions without witness support reject such a request.
-        """
+        """Whether the server joins as a witness, which it signals by having no client URLs."""
         return not self.client_urls
 
 
@@ -237,10 +234,9 @@ def member_from_pb(message: rpc_pb2.Member) -> Member:
 
 
 def portable_member_record(member: Member) -> list[object]:
-    """Return a member's record as a list of plain values, in the form that every release can read
-    in a join response.
+    """Return a member's record as a list of plain values, for a join response.
 
-    The flags ``stays_learner``, ``is_self_joined``, ``is_witness`` and ``is_leaving`` are cleared. With them,
-    earlier releases would compute a different HMAC for the response.
+    The flags ``stays_learner``, ``is_self_joined``, ``is_witness`` and ``is_leaving`` are cleared,
+    because the response's HMAC does not cover them.
     """
     return pack_member(replace(member, stays_learner=False, is_self_joined=False, is_witness=False, is_leaving=False))

@@ -52,16 +52,14 @@ CONNECTION_CLOSED_MESSAGE = (
     "the server closed the connection; check that --server names its client port (2379 by default), not its peer port"
 )
 WRONG_TOKEN_HINT = "; to print the cluster's token, run `dqlite-py token --data-dir DIR` on a member"  # noqa: S105
-# The refusal that a witness gets from releases without witnesses.
-NO_CLIENT_URLS_MESSAGE = "client URLs are needed"
 NO_TLS_FILES = TlsFiles()
-PeerCheck = Callable[[Sequence[str]], Awaitable[None]]
-"""A check that is called with the member's peer URLs before admission is requested."""
+PeerCheck = Callable[[join_pb2.ChallengeResponse], Awaitable[None]]
+"""A check that is called with the member's ids and peer URLs before admission is requested."""
 # The server has not finished starting, or has no leader yet.
 TRANSIENT_CODES = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
-async def _skip_peer_check(_peer_urls: Sequence[str]) -> None:
+async def _skip_peer_check(_member: join_pb2.ChallengeResponse) -> None:
     """Do nothing. This is the default for ``check_peers``, the callback that tests the members'
     peer URLs before a join.
     """
@@ -83,8 +81,8 @@ async def join_cluster(
 
     ``random_bytes`` must be cryptographically secure. ``own`` has the client certificate to
     present. It also has the CAs to trust, unless the token pins a CA. ``check_peers`` is called
-    with the contacted member's peer URLs before admission is requested, and may raise StartRefused
-    to cancel the join.
+    with the contacted member's ids and peer URLs before admission is requested, and may raise
+    StartRefused to cancel the join.
 
     Raises StartRefused with the reason. Nothing has been stored in that case, and it is safe to
     join again.
@@ -138,11 +136,6 @@ async def _attempt(
         raise StartRefused(reason=_describe_refusal(url, refusal)) from None
     except AuthenticationFailed as error:
         raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
-    if response.refusal.endswith(NO_CLIENT_URLS_MESSAGE) and request.is_witness:
-        raise StartRefused(
-            reason=f"the server at {url} runs a version without witness support; upgrade all servers, then start the "
-            "witness"
-        )
     if response.refusal and response.retry:
         return None, response.refusal
     if response.refusal:
@@ -194,7 +187,7 @@ async def run_join_protocol(
     challenge = await _challenge(channel, token, client_nonce)
     nonces = JoinNonces(client_nonce, challenge.server_nonce)
     proofs = join_protocol.make_join_prover(token, challenge.cluster_id, challenge.member_id)
-    await check_peers(challenge.peer_urls)
+    await check_peers(challenge)
     response = await channel.call(
         REDEEM_METHOD,
         join_pb2.RedeemRequest(
@@ -268,7 +261,7 @@ async def fetch_enrollment_status(
     """Return the CA status and member list of the first server that responds within about
     ``wait_s``.
 
-    Returns None if that server runs an earlier release. Raises StartRefused.
+    Returns None if that server does not share its CA. Raises StartRefused.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + wait_s

@@ -10,8 +10,6 @@ Each proof is an HMAC-SHA-256 under the token's key, over its own label, both no
 content. With mutual TLS between peers no token is needed: the connection authenticates both sides,
 and the proofs only check integrity. Either side may instead send ["rejected", reason] and close the
 connection.
-
-Members of releases without peer probes close the connection without a response.
 """
 
 from __future__ import annotations
@@ -19,16 +17,19 @@ from __future__ import annotations
 import asyncio
 import hmac
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any
 
 import msgpack
 
 from dqlite_py.cluster.join_protocol import NONCE_BYTES, canonical_encode
 from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.errors import DqliteError, PeerTooOld, StartRefused
+from dqlite_py.peers.contract import UPGRADE_ADVICE, PeerIdentity
 from dqlite_py.peers.frames import FrameError, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
+from dqlite_py.peers.handshake import NON_MEMBER_ID, PEER_PROBE_MAGIC, Handshaker
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.seams import Network, Stream
 
@@ -37,6 +38,7 @@ MAX_FIRST_FRAME_BYTES = 4 << 10
 MAX_REQUEST_BYTES = 64 << 10
 MAX_RESPONSE_BYTES = 4 << 20  # enough for all members, with up to 16 URLs each
 PROOF_TIMEOUT_S = 5.0  # for the prober to authenticate
+VERSION_QUERY_TIMEOUT_S = 2.0
 # The host waits this long for the prober to close first, because closing could discard the
 # response.
 LINGER_S = 1.0
@@ -116,6 +118,26 @@ async def send_probe(
         stream.close()
 
 
+async def require_supported_release(network: Network, urls: Sequence[str], cluster_id: int, member_id: int) -> None:
+    """Raise StartRefused if the member at the peer URLs ``urls`` runs a release that is too old to join.
+
+    Call this before requesting admission, because such a cluster would add a member to which it can
+    never connect. A member that is unreachable passes the check.
+    """
+    # The query proves nothing, so it needs neither the secret nor an unpredictable nonce.
+    handshaker = Handshaker(PeerIdentity(cluster_id, NON_MEMBER_ID), b"", Random(0), MAX_FIRST_FRAME_BYTES)  # noqa: S311
+    for url in urls:
+        try:
+            async with asyncio.timeout(VERSION_QUERY_TIMEOUT_S):
+                with closing(await network.connect(peer_url_to_address(url))) as stream:
+                    await handshaker.check_version(stream, member_id)
+        except PeerTooOld as error:
+            raise StartRefused(reason=f"cannot join the cluster at {url}: {error.detail}") from None
+        except (OSError, DqliteError):
+            continue
+        return
+
+
 async def _read_challenge(stream: Stream, key: ProbeKey, own: bytes) -> bytes:
     """Read the probed server's first reply, and verify that it knows the HMAC key ``key``.
 
@@ -125,8 +147,7 @@ async def _read_challenge(stream: Stream, key: ProbeKey, own: bytes) -> bytes:
         first = await read_frame_body(stream, MAX_FIRST_FRAME_BYTES)
     except ConnectionError as error:
         raise ProbeRejected(
-            "it closed the connection: it is still starting, or it runs version 0.1.0, which can only be "
-            "joined with --server URL --token TOKEN"
+            "it closed the connection: it is still starting, or it runs version 0.1.0. In that case, " + UPGRADE_ADVICE
         ) from error
     match _decode_reply(first):
         case ["challenge", bytes(nonce), bytes(proof)] if len(nonce) == NONCE_BYTES:

@@ -560,8 +560,8 @@ class MaintenanceConfig:
         "downgrade-window",
         parsing.duration_parser(),
         "1h",
-        "Time after the last server is upgraded during which the cluster can be rolled back to the previous "
-        "version. Writes get no commit timestamps until it has passed.",
+        "Time after an upgrade during which servers keep writing the previous release's data format. It has no "
+        "effect in this release, which has the format of 0.3.0.",
         placeholder="DURATION",
     )
 

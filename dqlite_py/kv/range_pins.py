@@ -120,5 +120,5 @@ class RevisionPin:
         payload = _PIN_MESSAGE.pack(self._revision, replica.member_id, self._pin_id, has_ended)
         try:
             await replica.call_leader(PIN_PEER_CALL, payload, _CALL_TIMEOUT_S)
-        except errors.DqliteError as failure:  # no leader, or one of an older version
+        except errors.DqliteError as failure:  # such as a change of leader
             logger.debug("cannot notify the leader of a running range read: %s", failure)

@@ -84,15 +84,12 @@ class RenewalBatcher:
     async def _send_batch(self, batch: dict[int, asyncio.Future[int]]) -> dict[int, asyncio.Future[int]]:
         """Renew a batch of leases with one call to the leader, and resolve their futures.
 
-        Returns the leases that need a separate call each: those that have expired, or all of them
-        if the leader is too old to support batches.
+        Returns the leases that need a separate call each: those that have expired.
         """
         if not batch:
             return {}
         try:
             ttls = decode_int64s(await self._renew_batch(encode_int64s([*batch])))
-        except errors.PeerFailed:  # a leader of an older version does not support batches
-            return batch
         except errors.DqliteError as failure:
             for renewed in batch.values():
                 _fail(renewed, failure)

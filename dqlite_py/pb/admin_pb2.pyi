@@ -613,14 +613,17 @@ class SeenMember(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     SQLITE_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_WANTED_MS_FIELD_NUMBER: _builtins.int
+    IS_TOO_OLD_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     connected: _builtins.bool
     version: _builtins.str
-    """Its dqlite_py version. Empty while it is disconnected, or if it is too old to report it."""
+    """Its dqlite_py version. Empty while it is disconnected."""
     sqlite: _builtins.str
-    """Its SQLite version. Empty until it has reported it, or if it is too old to do so."""
+    """Its SQLite version. Empty until it has reported it."""
     election_timeout_wanted_ms: _builtins.int
     """The election timeout that the RTT to this member requires; 0 if the current one suffices."""
+    is_too_old: _builtins.bool
+    """Whether it is running, but its release is too old to form a cluster with the responding member."""
     def __init__(
         self,
         *,
@@ -629,10 +632,11 @@ class SeenMember(_message.Message):
         version: _builtins.str = ...,
         sqlite: _builtins.str = ...,
         election_timeout_wanted_ms: _builtins.int = ...,
+        is_too_old: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "election_timeout_wanted_ms", b"election_timeout_wanted_ms", "id", b"id", "sqlite", b"sqlite", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "election_timeout_wanted_ms", b"election_timeout_wanted_ms", "id", b"id", "is_too_old", b"is_too_old", "sqlite", b"sqlite", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

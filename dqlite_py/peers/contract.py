@@ -34,28 +34,21 @@ class VersionRange:
     highest: int
 
 
-SUPPORTED_VERSIONS = VersionRange(2, 7)
-"""The versions of the peer protocol that this release supports. Version 2 added COMMIT frames."""
+SUPPORTED_VERSIONS = VersionRange(7, 7)
+"""The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
+PREVIOUS_RELEASE: Final = "0.3.0"
+"""The oldest release that can form a cluster with this one."""
 
-class FeatureVersion:
-    """The first version of the peer protocol that has each feature."""
-
-    PEER_INFO: Final = 3  # both sides of a handshake send their ``PeerInfo``
-    TRANSACTION_PARTS: Final = 4  # other entries may lie between the parts of a transaction
-    CHANGE_LOG: Final = 4  # as leader, the member records row changes for change feeds
-    PAGE_DELTAS: Final = 5  # log entries may hold deltas instead of whole pages
-    SNAPSHOT_METADATA: Final = 5  # the header of a snapshot may hold entry metadata
-    WITNESSES: Final = 6  # members may be witnesses, which have no databases
-    WALL_CLOCKS: Final = 7  # pongs carry the wall-clock time, and entries may have timestamps
-    FREE_SPACE: Final = 7  # members report their free disk space
-    WEBHOOKS: Final = 7  # as leader, the member delivers changes to webhooks
-
+UPGRADE_ADVICE: Final = (
+    f"upgrade all members to {PREVIOUS_RELEASE} first, or stop all members and upgrade them together "
+    "(see docs/upgrading.md)"
+)
 
 CANCEL_METHOD = "call.cancel"
 """The call that cancels the bulk call whose id is the payload.
 
-It is sent with call id 0, so the caller ignores the failure with which an older version responds.
+It is sent with call id 0, and gets no response.
 """
 
 
@@ -77,17 +70,14 @@ class PeerIdentity:
 
 @dataclass(frozen=True, slots=True)
 class PeerInfo:
-    """The versions and URLs that an authenticated peer sent in its handshake.
-
-    A peer that speaks version 2 of the peer protocol sends no such details.
-    """
+    """The versions and URLs that an authenticated peer sent in its handshake."""
 
     protocol_version: int  # the highest that both sides support
     product_version: str = ""
     peer_urls: tuple[str, ...] = ()
-    sqlite_version: str = ""  # empty if the peer's release does not send it
+    sqlite_version: str = ""
     sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
-    leader_priority: int | None = None  # None for a witness, or if the peer's release has no priorities
+    leader_priority: int | None = None  # None for a witness
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class FrameKind(IntEnum):
     REPLY = 2  # [2, call id, payload]
     FAILURE = 3  # [3, call id, [error class, [field values]]]
     PING = 4  # [4]
-    PONG = 5  # [5], or [5, Unix seconds] from version 7 on
+    PONG = 5  # [5, Unix seconds]
 
 
 class FrameError(ConnectionError):

@@ -9,9 +9,13 @@ The dialer sends first. Each frame is one msgpack array:
     welcome    <-  ["welcome", extensions]
 
 The acceptor chooses the highest common version, and the newest of its secrets that the dialer lists
-in its extensions. Extensions, added in version 3, are a map whose unknown keys are ignored. A
-dialer of version 2 accepts no extensions in the welcome. An acceptor accepts any hello that starts
-with the fields it knows.
+in its extensions. Extensions are a map whose unknown keys are ignored. An acceptor accepts any hello
+that starts with the fields it knows.
+
+If the chosen version is too old for one side, that side rejects the other once it has verified the
+other's proof. Only the newer release knows the upgrade path, so its hello offers every version of the
+handshake as a way to reach that point. A hello from member id 0 only queries the version: the
+handshake ends after the challenge.
 
 Either side may instead send ["rejected", error] and close. A proof is an HMAC-SHA256, keyed with
 the secret, of a label for the direction, the complete hello frame, the version and the acceptor's
@@ -28,8 +32,8 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from dqlite_py.errors import AuthenticationFailed, ClusterIdMismatch, DqliteError, to_wire
-from dqlite_py.peers.contract import FeatureVersion, PeerIdentity, PeerInfo
+from dqlite_py.errors import AuthenticationFailed, ClusterIdMismatch, DqliteError, PeerTooOld, to_wire
+from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE, PeerIdentity, PeerInfo
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
     FrameError,
@@ -44,6 +48,8 @@ HANDSHAKE_MAGIC = "dqlite-py peer"
 PEER_PROBE_MAGIC = "dqlite-py visit"  # starts the first frame of a non-member's probe
 NONCE_BYTES = 32
 INCARNATION_BYTES = 16
+FIRST_HANDSHAKE_VERSION = 2  # that of the first release
+NON_MEMBER_ID = 0
 
 REJECTION_LINGER_S = 1.0
 """How long the rejecting side waits for the other side to close the connection."""
@@ -89,8 +95,8 @@ class Hello:
     nonce: bytes
     epoch: ConnectionEpoch
     peer_info: PeerInfo
-    dialed_address: str  # empty in version 2
-    secret_ids: frozenset[bytes]  # of the secrets that it knows; empty from older releases
+    dialed_address: str
+    secret_ids: frozenset[bytes]  # of the secrets that it knows
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,24 +134,18 @@ class Handshaker:
 
         ``address`` is the dialed address. It is sent to the other member, which may not know that
         it is reachable there. Raises ConnectionError if the connection fails. Raises
-        AuthenticationFailed or ClusterIdMismatch if either side detects that problem. The caller
-        must apply a timeout, and close the stream on failure.
+        AuthenticationFailed or ClusterIdMismatch if either side detects that problem, and PeerTooOld
+        if the other member's release is too old. The caller must apply a timeout, and close the
+        stream on failure.
         """
-        supported = self.identity.versions
         sent = self._hello_frame(to_id, epoch, address)
-        stream.write(sent)
-        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
-            case ["challenge", int(version), bytes(nonce), bytes(proof)]:
-                pass
-            case other:
-                raise FrameError(f"unexpected frame in the handshake: {str(other)[:80]}")
-        if not supported.lowest <= version <= supported.highest or len(nonce) != NONCE_BYTES:
-            raise FrameError("the peer sent an unsupported protocol version or an invalid nonce")
+        version, nonce, proof = await self._request_challenge(stream, sent)
         for secret in self._secrets():
             if hmac.compare_digest(proof, _proof(secret, _ACCEPTOR_LABEL, sent, version, nonce)):
                 break
         else:
             raise await send_rejection(stream, AuthenticationFailed(detail="the cluster tokens differ"))
+        await self._require_supported(stream, to_id, version)
         stream.write(encode_frame(["proof", _proof(secret, _DIALER_LABEL, sent, version, nonce)]))
         match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["welcome", *more]:
@@ -154,15 +154,51 @@ class Handshaker:
             case _:
                 raise FrameError("unexpected frame at the end of the handshake")
 
-    async def accept(self, stream: Stream, body: bytes) -> Hello:
+    async def check_version(self, stream: Stream, to_id: int) -> None:
+        """Query the protocol version of a member before joining it; raise PeerTooOld if it is too old.
+
+        This side's member id must be ``NON_MEMBER_ID``. Neither side is authenticated. The other errors
+        and the caller's duties are those of ``initiate``.
+        """
+        hello = self._hello_frame(to_id, ConnectionEpoch(bytes(INCARNATION_BYTES), 0), "")
+        version, _, _ = await self._request_challenge(stream, hello)
+        await self._require_supported(stream, to_id, version)
+        # A member of 0.3.0 expects a proof, and logs this reason instead of a broken connection.
+        await send_rejection(stream, AuthenticationFailed(detail="a joining server only checked the version"))
+
+    async def _request_challenge(self, stream: Stream, hello: bytes) -> tuple[int, bytes, bytes]:
+        """Send a hello frame, and return the version, the nonce and the proof of the challenge."""
+        stream.write(hello)
+        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
+            case ["challenge", int(version), bytes(nonce), bytes(proof)]:
+                pass
+            case other:
+                raise FrameError(f"unexpected frame in the handshake: {str(other)[:80]}")
+        if version > self.identity.versions.highest or len(nonce) != NONCE_BYTES:
+            raise FrameError("the peer sent an unsupported protocol version or an invalid nonce")
+        return version, nonce, proof
+
+    async def _require_supported(self, stream: Stream, member_id: int, version: int) -> None:
+        """Reject the other member and raise PeerTooOld, unless this release supports ``version``."""
+        if version < self.identity.versions.lowest:
+            detail = (
+                f"member {member_id:x} runs a release before {PREVIOUS_RELEASE}, which cannot form a cluster with a "
+                f"release after {PREVIOUS_RELEASE}; {UPGRADE_ADVICE}"
+            )
+            await send_rejection(stream, AuthenticationFailed(detail=detail))  # a class that every release knows
+            raise PeerTooOld(detail=detail)
+
+    async def accept(self, stream: Stream, body: bytes) -> Hello | None:
         """Run the peer handshake on an inbound connection, and authenticate the connecting member.
 
         ``body`` is that member's first frame (the hello), which the caller has already read.
         Returns the parsed hello, whose ``peer_info`` has the negotiated protocol version. The
-        caller must call ``send_welcome`` when it is ready for the member's frames.
+        caller must call ``send_welcome`` when it is ready for the member's frames. Returns None
+        if the dialer only queried the version.
 
-        Raises ConnectionError, AuthenticationFailed or ClusterIdMismatch. A rejection is sent to
-        the connecting member before it is raised.
+        Raises ConnectionError, AuthenticationFailed or ClusterIdMismatch, or PeerTooOld if the
+        authenticated member's release is too old. A rejection is sent to the connecting member
+        before it is raised.
         """
         # The proof covers the received bytes, because a newer hello may have fields unknown here.
         received = len(body).to_bytes(LENGTH_PREFIX_BYTES, "big") + body
@@ -174,45 +210,44 @@ class Handshaker:
         secret = self._shared_secret(hello)
         proof_here = _proof(secret, _ACCEPTOR_LABEL, received, version, nonce)
         stream.write(encode_frame(["challenge", version, nonce, proof_here]))
-        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
+        response = await read_frame_body(stream, self.frame_limit_bytes)
+        if hello.from_id == NON_MEMBER_ID:
+            return None
+        match _decode(response):
             case ["proof", bytes(proof)]:
                 expected = _proof(secret, _DIALER_LABEL, received, version, nonce)
             case _:
                 raise FrameError("unexpected frame in the handshake")
         if not hmac.compare_digest(proof, expected):
             raise await send_rejection(stream, AuthenticationFailed(detail="the cluster tokens differ"))
+        await self._require_supported(stream, hello.from_id, version)
         return hello
 
-    def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
+    def send_welcome(self, stream: Stream, *, is_removed: bool) -> None:
         """Finish the handshake of an inbound peer connection by sending its last frame.
 
         With ``is_removed``, the frame notifies the connecting member that it was removed from the
         cluster.
         """
-        frame: list[Any] = ["welcome"]
-        if hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO:
-            frame.append(self._own_extensions() | {"removed": is_removed})
-        stream.write(encode_frame(frame))
+        stream.write(encode_frame(["welcome", self._own_extensions() | {"removed": is_removed}]))
 
     def is_from_former_cluster(self, hello: Hello) -> bool:
         """Return whether a connecting server presents an earlier id of this cluster.
 
-        A cluster reset assigns a new cluster id, so such a server is no longer a member. Returns
-        False if the server's protocol version is too old for a removal notice.
+        A cluster reset assigns a new cluster id, so such a server is no longer a member.
         """
-        supports_notice = hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO
-        return supports_notice and hello.cluster_id in self.identity.former_cluster_ids
+        return hello.cluster_id in self.identity.former_cluster_ids
 
-    async def send_removal_notice(self, stream: Stream, hello: Hello) -> None:
+    async def send_removal_notice(self, stream: Stream) -> None:
         """Notify the dialer that it is no longer a member, and wait for it to disconnect."""
-        self.send_welcome(stream, hello, is_removed=True)
+        self.send_welcome(stream, is_removed=True)
         await _wait_for_close(stream)
 
     def _hello_frame(self, to_id: int, epoch: ConnectionEpoch, address: str) -> bytes:
         own = self.identity
         fields: list[Any] = [
             HANDSHAKE_MAGIC,
-            own.versions.lowest,
+            FIRST_HANDSHAKE_VERSION,
             own.versions.highest,
             own.cluster_id,
             own.member_id,
@@ -220,10 +255,8 @@ class Handshaker:
             self.random.randbytes(NONCE_BYTES),
             epoch.incarnation,
             epoch.attempt,
+            self._own_extensions() | {"dialled": address, "keys": [_key_id(secret) for secret in self._secrets()]},
         ]
-        if own.versions.highest >= FeatureVersion.PEER_INFO:
-            keys = [_key_id(secret) for secret in self._secrets()]
-            fields.append(self._own_extensions() | {"dialled": address, "keys": keys})
         return encode_frame(fields)
 
     def _own_extensions(self) -> dict[str, Any]:
@@ -240,7 +273,7 @@ class Handshaker:
     def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Validate a connecting member's first handshake frame; return the error, or None.
 
-        This checks the cluster id, the member id and the protocol version.
+        This checks the cluster id and the member id, and that the member is not too new.
         """
         if hello.cluster_id != self.identity.cluster_id and not self.is_from_former_cluster(hello):
             return ClusterIdMismatch()
@@ -248,7 +281,7 @@ class Handshaker:
             detail = f"the server at this address is member {self.identity.member_id:x}, not {hello.to_id:x}"
             return AuthenticationFailed(detail=detail)
         supported = self.identity.versions
-        if hello.highest_version < supported.lowest or hello.lowest_version > supported.highest:
+        if hello.lowest_version > supported.highest:
             detail = f"the member supports only peer protocol versions {supported.lowest} to {supported.highest}"
             return AuthenticationFailed(detail=detail)
         return None
@@ -261,11 +294,8 @@ class Handshaker:
         """Choose the cluster secret for a handshake: the newest one that both sides know.
 
         While the secret is being changed, a member knows both the current and the former secret.
-        The connecting member lists the ids of its secrets in ``hello``. An older release lists
-        none, and is assumed to have the former secret.
+        The connecting member lists the ids of its secrets in ``hello``.
         """
-        if not hello.secret_ids:
-            return self.former_secret or self.secret
         shared = (one for one in self._secrets() if _key_id(one) in hello.secret_ids)
         return next(shared, self.secret)
 
@@ -336,7 +366,7 @@ def _extensions(more: list[Any]) -> dict[Any, Any]:
 
 
 def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
-    match extensions if version >= FeatureVersion.PEER_INFO else {}:
+    match extensions:
         case {"product": str(product), "peer_urls": list(urls)}:
             dialled = tuple(url for url in urls if _is_dialable(url))
             sql_extensions = _extensions([extensions.get("sql_extensions")])

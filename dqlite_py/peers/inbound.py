@@ -11,7 +11,7 @@ from typing import Any
 
 from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo, PeerProbeHandler
+from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo, PeerProbeHandler
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -30,8 +30,7 @@ from dqlite_py.peers.handshake import Hello, describe_peer_error, is_peer_probe,
 from dqlite_py.raft.messages import Message, MessageKind
 from dqlite_py.seams import Stream, delay_to_next_multiple
 
-_PONG_FRAME = encode_frame([FrameKind.PONG.value])
-# A reply to call id 0, which every version ignores. It shows the dialer that the link works while
+# A reply to call id 0, which the dialer ignores. It shows the dialer that the link works while
 # its ping is stuck behind other data.
 _KEEPALIVE_FRAME = encode_frame([FrameKind.REPLY.value, 0, b""])
 _REPLY_OVERHEAD_BYTES = 32
@@ -49,7 +48,6 @@ class InboundConnection:
         self.member_id = hello.from_id
         self.epoch = hello.epoch
         self.dialed_address = hello.dialed_address
-        self._version = hello.peer_info.protocol_version
         self._own_id = hello.to_id
         self._stream = stream
         self._spawn = spawn
@@ -107,14 +105,9 @@ class InboundConnection:
             case [FrameKind.CALL, int(call_id), str(method), bytes(payload)]:
                 self._serve_call(call_id, method, payload)
             case [FrameKind.PING]:
-                self._put(self._pong_frame())
+                self._put(encode_frame([FrameKind.PONG.value, float(self._clock.wall_s())]))
             case content:
                 raise FrameError(f"unexpected frame: {str(content)[:80]}")
-
-    def _pong_frame(self) -> bytes:
-        if self._version < FeatureVersion.WALL_CLOCKS:
-            return _PONG_FRAME
-        return encode_frame([FrameKind.PONG.value, float(self._clock.wall_s())])
 
     def _deliver(self, message: Message) -> None:
         if message.to != self._own_id or (
@@ -231,10 +224,7 @@ class InboundRegistry:
         return frozenset(self._live)
 
     def own_addresses_dialed_by_peers(self) -> frozenset[str]:
-        """Return the addresses that the connected members used to reach this member.
-
-        The set contains "" if some member did not report the address that it dialed.
-        """
+        """Return the addresses that the connected members used to reach this member."""
         return frozenset(connection.dialed_address for connection in self._live.values())
 
     def send(self, message: Message) -> bool:
@@ -255,7 +245,7 @@ class InboundRegistry:
         try:
             hello = await self._admit(stream)
             if hello is not None and self._handshaker.is_from_former_cluster(hello):
-                await self._handshaker.send_removal_notice(stream, hello)
+                await self._handshaker.send_removal_notice(stream)
             elif hello is not None:
                 await self._serve_member(hello, stream, spawn)
         finally:
@@ -311,7 +301,7 @@ class InboundRegistry:
         connection = InboundConnection(self._env, hello, stream, spawn)
         self._live[member_id] = connection
         is_removed = self._handler.is_removed(member_id)
-        self._handshaker.send_welcome(stream, hello, is_removed=is_removed)
+        self._handshaker.send_welcome(stream, is_removed=is_removed)
         self._on_admitted(member_id, hello.peer_info)
         try:
             await connection.serve()

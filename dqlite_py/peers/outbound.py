@@ -12,13 +12,14 @@ from urllib.parse import urlsplit
 from dqlite_py.errors import (
     ConnectionLost,
     DqliteError,
+    PeerTooOld,
     PeerUnreachable,
     RequestTimeout,
     RequestTooLarge,
     TooManyRequests,
 )
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo
+from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -158,7 +159,7 @@ class OutboundPeer:
     ) -> None:
         self.member_id = member_id
         self.wall_clock = PeerClockEstimate()
-        self._version = 0  # of the peer protocol, on the last connection
+        self.is_too_old = False  # the process at its address runs a release that this one refuses
         self._listed_addresses = tuple(addresses)
         self._fallback_addresses: tuple[str, ...] = ()
         self._env = env
@@ -303,6 +304,7 @@ class OutboundPeer:
             self._on_connected(stream)
             await self._receive(stream)
         except (OSError, DqliteError) as error:
+            self.is_too_old = isinstance(error, PeerTooOld)
             reason = describe_peer_error(error)
             if self._address.rpartition("/")[2] not in reason:
                 reason = f"{self._address}: {reason}"
@@ -327,7 +329,6 @@ class OutboundPeer:
                 self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("the peer reports that this member has been removed")
             self._on_handshake(self.member_id, result.peer_info)
-            self._version = result.peer_info.protocol_version
         except BaseException:
             stream.close()
             raise
@@ -349,15 +350,14 @@ class OutboundPeer:
 
     def _on_connected(self, stream: Stream) -> None:
         """Start using a newly authenticated connection, and send what was queued for it."""
-        self._dialing = False
+        self._dialing = self.is_too_old = False
         self._stream = stream
         self._next_address_index -= 1  # try the same address first next time
         self._silent_pings = 0
         self._pinged_s.clear()
         self._reported_reasons.clear()
         self._queue.attach(stream)
-        if self._version >= FeatureVersion.WALL_CLOCKS:
-            self._send_ping()  # the first write after an election needs the peer's clock
+        self._send_ping()  # the first write after an election needs the peer's clock
         held, self._held_calls, self._held_call_bytes = self._held_calls, [], 0
         for call, frame in held:
             if not call.response.done():
@@ -392,8 +392,6 @@ class OutboundPeer:
                 self._calls.resolve(call_id, payload)
             case [FrameKind.FAILURE, int(call_id), error]:
                 self._calls.fail(call_id, decode_error(error))
-            case [FrameKind.PONG]:
-                self._pong(None)
             case [FrameKind.PONG, float(wall_s)] if math.isfinite(wall_s):
                 self._pong(wall_s)
             case [FrameKind.MESSAGE, *_] as content:
@@ -402,12 +400,11 @@ class OutboundPeer:
                 self._counters.frames_malformed += 1
                 raise FrameError(f"unexpected frame: {str(content)[:80]}")
 
-    def _pong(self, wall_s: float | None) -> None:
+    def _pong(self, wall_s: float) -> None:
         """Record the RTT of a ping. As in etcd, it includes the wait behind earlier frames."""
         if self._pinged_s:
             sent_s, now_s = self._pinged_s.popleft(), self._clock.now_s()
-            if wall_s is not None:
-                self.wall_clock.observe(wall_s, sent_s, now_s)
+            self.wall_clock.observe(wall_s, sent_s, now_s)
             round_trip_s = now_s - sent_s
             self._peer_counters.round_trip_s.observe(round_trip_s)
             self._peer_counters.last_round_trips_s.append(round_trip_s)

@@ -167,10 +167,9 @@ class PeerTransport:
         """Return each member's ``PeerInfo`` from its last handshake, even if it is offline now."""
         return dict(self._peer_infos)
 
-    def peer_supports(self, member_id: int, version: int) -> bool:
-        """Return whether a member's last handshake agreed on at least this protocol version."""
-        peer_info = self._peer_infos.get(member_id)
-        return peer_info is not None and peer_info.protocol_version >= version
+    def too_old_peers(self) -> frozenset[int]:
+        """Return the ids of the peers that the latest handshake rejected, because their release is too old."""
+        return frozenset(member_id for member_id, peer in self._peers.items() if peer.is_too_old)
 
     def peer_clock_estimate(self, member_id: int) -> PeerClockEstimate | None:
         """Return the estimate of a peer's wall clock; None if ``set_peers`` did not list that
@@ -184,11 +183,7 @@ class PeerTransport:
         return self._inbound.connected_members()
 
     def own_addresses_dialed_by_peers(self) -> frozenset[str]:
-        """Return the addresses that the connected members used to reach this member.
-
-        An empty string stands for a member that runs an older release and does not report the
-        address. Such a member dials only the addresses in the member list.
-        """
+        """Return the addresses that the connected members used to reach this member."""
         return self._inbound.own_addresses_dialed_by_peers()
 
     def send(self, message: Message, *, soon: bool = True) -> None:

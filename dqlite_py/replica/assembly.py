@@ -40,7 +40,7 @@ from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.handoffs import FullDiskHandoff, OneWayLinkHandoff, StalledDiskHandoff
+from dqlite_py.replica.handoffs import FullDiskHandoff, StalledDiskHandoff
 from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL, PriorityHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
@@ -233,12 +233,8 @@ class ReplicaComponents:
     def _build_write_path(self, machine: PrimaryStateMachine) -> None:
         env, raft, driver, transport = self.env, self.raft, self.driver, self.transport
         self.space_ledger = SpaceLedger(partial(self._disks_full, machine), env.clock.now_s)
-        self.stamper = driver.stamper = CommitStamper(
-            self.cluster_time.read, env.limits.downgrade_window_s, self.catalog_history.latest
-        )
-        self.leadership = leadership = Leadership(
-            env, driver, self.databases, self.read_barrier, self.peer_view, self.space_ledger
-        )
+        self.stamper = driver.stamper = CommitStamper(self.cluster_time.read, self.catalog_history.latest)
+        self.leadership = leadership = Leadership(env, driver, self.databases, self.read_barrier, self.space_ledger)
         self.router = LeaderRouter(env, leadership, driver, transport, machine, self.read_barrier)
         self.membership = MembershipChanger(env, raft, driver, leadership, transport)
         leadership.add_listener(self.membership)
@@ -277,7 +273,6 @@ class ReplicaComponents:
         env, raft, membership = self.env, self.raft, self.membership
         self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
         self.address_lookup = PeerAddressDiscovery(self.transport, self.router)
-        self._one_way_link_handoff = OneWayLinkHandoff(env, self.peer_view, self.leadership, membership)
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
         self._full_disk_handoff = FullDiskHandoff(
@@ -327,7 +322,6 @@ class ReplicaComponents:
         self.unreachable_peers.warn_if_overdue()
         self.peer_latency.adapt_if_due()
         self.stamper.read_cluster_time()
-        self._one_way_link_handoff.transfer_if_one_way()
         self.leadership.on_tick()
         self.space_monitor.poll_if_due()
         self._log_preallocator.allocate_if_needed()

@@ -343,8 +343,8 @@ class ReplicaPort(Protocol):
     def members(self) -> list[Member]:
         """Return the applied member list, ordered by id."""
 
-    def members_older_than(self, version: int) -> list[Member]:
-        """Return the other members that are not known to support this peer protocol version."""
+    def too_old_members(self) -> frozenset[int]:
+        """Return the ids of the running members whose release is too old to connect to this one."""
 
     def write(self, command: Any) -> Awaitable[Any]:
         """Execute ``command`` on the leader; resolve to its result once that is committed.

@@ -5,21 +5,16 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.errors import BadLeaderTransferee, NotLeader, RequestTimeout
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import SpaceReport
 from dqlite_py.replica.members.membership import MembershipChanger
-from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S, PeerView
 from dqlite_py.replica.storage.database_set import DatabaseSet
-from dqlite_py.replica.write.leadership import Leadership
 
 _ALL_FULL_PAUSE_S: Final = 60.0  # between transfers; reports do not show an exhausted disk quota
 _STALL_TIMEOUT_S: Final = 3.0  # shorter than the request timeout
@@ -104,59 +99,3 @@ class StalledDiskHandoff:
 
     async def _transfer_leadership(self) -> None:
         await self._membership.try_transfer_leadership(0)
-
-
-class OneWayLinkHandoff:
-    """Transfers leadership when a follower receives the leader's messages but cannot respond.
-
-    This happens when the leader's address has changed and the follower runs an older release, which
-    keeps dialing the old address. The new address is in the log, but the follower cannot apply that
-    entry while its acknowledgements are lost. The follower catches up under a leader that it can
-    reach.
-    """
-
-    def __init__(
-        self, env: ReplicaEnv, peer_view: PeerView, leadership: Leadership, membership: MembershipChanger
-    ) -> None:
-        self._env = env
-        self._peer_view = peer_view
-        self._leadership = leadership
-        self._membership = membership
-        self._since_s: dict[int, float] = {}
-        # One transfer per member, as the next leader may have moved too.
-        self._handled: set[int] = set()
-
-    def transfer_if_one_way(self) -> None:
-        """Start a leadership transfer if a follower keeps receiving this leader's messages but cannot respond.
-
-        Call this every tick.
-        """
-        one_way = self._one_way_members() if self._leadership.is_serving else set()
-        now_s = self._env.clock.now_s()
-        self._since_s = {one: self._since_s.get(one, now_s) for one in one_way}
-        for member_id, since_s in self._since_s.items():
-            if now_s - since_s >= UNREACHABLE_GRACE_S and member_id not in self._handled:
-                self._handled.add(member_id)
-                self._env.tasks.spawn(self._transfer_leadership(member_id))
-                return
-
-    def _one_way_members(self) -> set[int]:
-        transport = self._peer_view.transport
-        silent = transport.connected_peers() - transport.inbound_members()
-        if not silent or self._peer_view.common_protocol_version() >= FeatureVersion.PEER_INFO:
-            return set()
-        return set(silent)
-
-    async def _transfer_leadership(self, member_id: int) -> None:
-        progress = self._peer_view.raft.progress
-        inbound = self._peer_view.transport.inbound_members()
-        voters = self._peer_view.catalog.voting_server_ids()
-        candidates = [voter for voter in voters if voter in inbound and voter in progress]
-        if not candidates:  # pragma: no cover - no reachable voter
-            return
-        self._env.log_info(
-            "transferring leadership, because a member with an older version cannot connect to this leader",
-            {"peer": f"{member_id:x}"},
-        )
-        with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
-            await self._membership.transfer_leadership(max(candidates, key=lambda candidate: progress[candidate].match))

@@ -65,7 +65,7 @@ class Replica:
         self.transfer_leadership = components.member_calls.transfer_leadership
         self.add_leadership_listener = components.leadership.add_listener
         self.serve_peer_probes = components.transport.set_probe_handler
-        self.members_older_than = components.peer_view.members_older_than
+        self.too_old_members = components.transport.too_old_peers
         self.why_not_ready = components.peer_view.why_not_ready
         self._applied = components.applied
         self._learner_cache: tuple[Catalog | None, bool] = None, True
@@ -209,10 +209,7 @@ class Replica:
         return list(self._components.catalog_history.latest.catalog.members)
 
     def member_versions(self) -> dict[int, str]:
-        """Return the release that each connected member runs, including this one, by member id.
-
-        Members whose release does not report its version are omitted.
-        """
+        """Return the release that each connected member runs, including this one, by member id."""
         transport, settings = self._components.transport, self._components.settings
         connected = transport.connected_peers() | transport.inbound_members()
         known = {
@@ -225,8 +222,7 @@ class Replica:
     def sqlite_versions(self) -> dict[int, str]:
         """Return the SQLite version of each member, including this one, by member id.
 
-        The version is empty if the member does not report it, or has not connected since this one
-        started.
+        The version is empty if the member has not connected since this one started.
         """
         peer_infos = self._components.transport.peer_infos()
         known = {member_id: one.sqlite_version for member_id, one in peer_infos.items()}

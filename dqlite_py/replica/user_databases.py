@@ -23,7 +23,6 @@ from dqlite_py.errors import (
     InvalidDatabaseName,
     LeaderChanged,
     NotLeader,
-    PeerFailed,
     ReadInterrupted,
     ReadOvertaken,
     RequestTimeout,
@@ -53,7 +52,6 @@ T = TypeVar("T")
 DATABASE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _RETRY_S = 0.002
 _DROP_GRACE_S = 0.5
-# Separate calls, because a leader of an older version would fail on an additional field.
 _CREATE_WITH_FOREIGN_KEYS_CALL: Final = "database.create.foreign_keys"
 _DROP_UNWRITTEN_CALL: Final = "database.drop.unwritten"
 
@@ -186,15 +184,13 @@ class UserDatabases:
     async def create(self, name: str, quota_bytes: int = 0, *, foreign_keys: bool = False) -> None:
         """Create a database through the leader, and wait until it exists locally.
 
-        With ``foreign_keys`` the database enforces foreign keys by default, unless the leader's
-        release does not support that. Raises InvalidDatabaseName, DatabaseExists, TooManyDatabases
-        or OutcomeUnknown.
+        With ``foreign_keys`` the database enforces foreign keys by default. Raises
+        InvalidDatabaseName, DatabaseExists, TooManyDatabases or OutcomeUnknown.
         """
         if name == PRIMARY_DATABASE or not DATABASE_NAME_PATTERN.fullmatch(name):
             raise InvalidDatabaseName
-        request = [name, quota_bytes]
-        if not (foreign_keys and await self._call_leader_if_supported(_CREATE_WITH_FOREIGN_KEYS_CALL, request)):
-            await self._call_leader("database.create", request)
+        method = _CREATE_WITH_FOREIGN_KEYS_CALL if foreign_keys else "database.create"
+        await self._call_leader(method, [name, quota_bytes])
 
     async def drop(self, name: str) -> None:
         """Drop a database through the leader, and wait until the drop is applied locally.
@@ -206,10 +202,9 @@ class UserDatabases:
     async def drop_if_unwritten(self, name: str) -> None:
         """Drop a database only if it has never been written to.
 
-        Nothing is dropped if the leader's release is too old to check that. Raises DatabaseNotFound
-        or OutcomeUnknown.
+        Raises DatabaseNotFound or OutcomeUnknown.
         """
-        await self._call_leader_if_supported(_DROP_UNWRITTEN_CALL, name)
+        await self._call_leader(_DROP_UNWRITTEN_CALL, name)
 
     async def set_quota(self, name: str, quota_bytes: int) -> None:
         """Set a database's size quota, or remove it with 0. It is in effect on return.
@@ -223,19 +218,6 @@ class UserDatabases:
         timeout_s = self._env.limits.request_timeout_s
         response = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
         await self._env.applied.wait_within(msgpack.unpackb(response), timeout_s)
-
-    async def _call_leader_if_supported(self, method: str, request: Any) -> bool:
-        """Run the peer call ``method`` on the leader, wait until its effect is applied locally, and return True.
-
-        Returns False if the leader's release does not know that call.
-        """
-        try:
-            await self._call_leader(method, request)
-        except PeerFailed as error:
-            if not error.detail.startswith("unknown call "):
-                raise
-            return False
-        return True
 
     async def _serve_create(self, payload: bytes, *, foreign_keys: bool = False) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)

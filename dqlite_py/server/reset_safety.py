@@ -19,7 +19,7 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError
 from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.peers.contract import PeerIdentity, TransportLimits
-from dqlite_py.peers.frames import FrameKind, decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.peers.frames import FrameKind, decode_error, decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.consensus import log_extent
@@ -54,7 +54,7 @@ class MemberProbeResult:
     url: str
     state: ProbeOutcome
     error: str = ""  # why the connection or the handshake failed
-    log_extent: LogIndexRange | None = None  # None unless the member runs and reports its log
+    log_extent: LogIndexRange | None = None  # None unless the member is running
 
     @property
     def label(self) -> str:
@@ -125,18 +125,15 @@ class MemberProber:
             return MemberProbeResult(member, url, ProbeOutcome.UNIDENTIFIED, describe_peer_error(error))
 
 
-async def _request_extent(stream: Stream) -> LogIndexRange | None:
-    """Ask a peer for the index and term at which its Raft log starts and ends.
-
-    Returns None if the peer's release does not support the request.
-    """
+async def _request_extent(stream: Stream) -> LogIndexRange:
+    """Ask a peer for the index and term at which its Raft log starts and ends."""
     stream.write(encode_frame([FrameKind.CALL.value, _CALL_ID, log_extent.LOG_EXTENT_CALL, b""]))
     while True:  # other frames may come first; the caller bounds the time
         match decode_frame_body(await read_frame_body(stream, TransportLimits().max_frame_bytes)):
             case [FrameKind.REPLY, int(call_id), bytes(response)] if call_id == _CALL_ID:
                 return log_extent.decode(response)
-            case [FrameKind.FAILURE, *_]:
-                return None
+            case [FrameKind.FAILURE, _, error]:
+                raise decode_error(error)
 
 
 # --- the decision ---------------------------------------------------------------------------------
@@ -179,14 +176,14 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
     servers = [probe for probe in running if not probe.member.is_witness]
     server_logs = [survivor.log_extent, *(probe.log_extent for probe in servers if probe.log_extent is not None)]
     witness = next((probe for probe in running if probe.member.is_witness), None)
-    if witness is not None and witness.log_extent is not None and all(server.log_extent for server in servers):
+    if witness is not None and witness.log_extent is not None:
         is_ahead = all(witness.log_extent.recency_key > log.recency_key for log in server_logs)
         can_catch_up = any(_can_catch_up(log, witness.log_extent) for log in server_logs)
         if is_ahead and not (has_majority and can_catch_up):
             return _only_witness_has_more(survivor, witness, witness.log_extent)
     if has_majority:
-        return _majority_running_message(running, len(voters), witness)
-    return _better_survivor(survivor, servers) or _unknown_logs(running)
+        return _majority_running_message(running, len(voters))
+    return _better_survivor(survivor, servers)
 
 
 def _can_catch_up(server: LogIndexRange, witness: LogIndexRange) -> bool:
@@ -221,21 +218,13 @@ def _only_witness_has_more(survivor: SurvivingMember, witness: MemberProbeResult
     )
 
 
-def _majority_running_message(
-    running: Sequence[MemberProbeResult], voters: int, witness: MemberProbeResult | None
-) -> str:
+def _majority_running_message(running: Sequence[MemberProbeResult], voters: int) -> str:
     names = ", ".join(probe.label for probe in running if not probe.member.is_learner)
-    reason = (
+    return (
         f"{names} can be reached, which makes a majority of {voters} voters with this server, so "
         "no reset is needed: start this server as usual. Once the cluster takes writes, `dqlite-py "
         "member remove` removes a member that is permanently lost"
     )
-    if witness is not None and witness.log_extent is None:
-        reason += (
-            ". If the witness logs that it has discarded entries that a server needs, and the other server "
-            "is permanently lost, stop the witness and repeat this command"
-        )
-    return reason
 
 
 def _better_survivor(survivor: SurvivingMember, servers: Sequence[MemberProbeResult]) -> str:
@@ -250,13 +239,4 @@ def _better_survivor(survivor: SurvivingMember, servers: Sequence[MemberProbeRes
         f"term {log.last_term}, and this server's at index {survivor.last_index} in term "
         f"{survivor.last_term}. A reset here would lose writes. Stop {best.member.name} and run "
         "--cluster-reset there"
-    )
-
-
-def _unknown_logs(running: Sequence[MemberProbeResult]) -> str:
-    names = ", ".join(probe.label for probe in running if probe.log_extent is None)
-    return names and (
-        f"{names} is running an older version that does not report the length of its log, so a "
-        "reset here might lose writes. Compare the survivors with `dqlite-py status --endpoints "
-        "URL,URL`, stop all of them, and reset the one with the most recent log"
     )

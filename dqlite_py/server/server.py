@@ -144,7 +144,6 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
         slow_apply_s=config.observability.slow_apply_threshold_s,
         max_caller_thread_readers=direct_readers,
         scrub_bytes_per_s=config.maintenance.page_check_mib_per_s << 20,
-        downgrade_window_s=config.maintenance.downgrade_window_s,
     )
 
 

@@ -20,6 +20,8 @@ from dqlite_py.auth.state import SQL_KEY_PREFIX, AuthState, Caller
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
+# Members of 0.3.0 append this to the name of a call that carries a client's connection state.
+CONNECTION_STATE_SUFFIX = ".as_connection"
 APPLIED_INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
 # Every released driver sends it to connect and to learn the version.
 CONNECTION_PROBE_SQL = "SELECT 1"
@@ -84,10 +86,7 @@ def monitor_write_permission(
 
 
 def unpack_caller(packed: Any) -> Caller | None:
-    """Decode the caller's identity from a request that another member has forwarded.
-
-    Members of 0.2.0 and earlier neither send nor read the third field, the id of a bearer token.
-    """
+    """Decode the caller's identity from a request that another member has forwarded."""
     return None if packed is None else Caller(str(packed[0]), int(packed[1]), *packed[2:3])
 
 

@@ -20,7 +20,7 @@ LIVENESS_CALL: Final = "sql.present"
 POLL_INTERVAL_S: Final = 0.25
 MEMBER_LOST_AFTER_S: Final = 1.0  # the clients of a member unreachable this long count as gone
 _CALL_TIMEOUT_S: Final = 1.0
-_RANDOM_BYTES: Final = 16  # IDs from older members have only this part
+_RANDOM_BYTES: Final = 16
 _MEMBER_BYTES: Final = 8
 
 
@@ -64,7 +64,7 @@ class ClientLiveness:
     def proxy_member_id(self, transaction_id: bytes) -> int:
         """Return the ID of the member that the transaction's client is connected to.
 
-        Return 0 if that is this member, or if the transaction ID does not name a member.
+        Return 0 if that is this member.
         """
         member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id

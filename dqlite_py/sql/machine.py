@@ -47,12 +47,9 @@ FEED_ALLOWANCE_BYTES: Final = 2 * change_log.DEFAULT_RETENTION_BYTES
 
 _NO_CLAIM: Final = nullcontext()
 _ENTRY_METADATA: Final = SQLITE_VERSION.encode()
-# The first limit applies if a transaction may span several log entries. The second applies if it
-# must fit into one entry, which older servers can read too. See `ReplicaLimits`.
 TRANSACTION_TOO_LARGE_MESSAGE: Final = (
     f"the transaction changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of "
-    f"pages ({ReplicaLimits().max_entry_frames_bytes >> 20} MiB while a server is unreachable or runs "
-    "an older version). Nothing was committed: split it into smaller transactions"
+    "pages. Nothing was committed: split it into smaller transactions"
 )
 
 # These errors fail the whole request, not just one statement.

@@ -42,7 +42,6 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_ERROR,
     SQLITE_FULL,
     SQLITE_MISUSE,
-    SQLITE_TOOBIG,
     StatementError,
 )
 
@@ -249,10 +248,6 @@ def _page_size(session: SqlConnection) -> int:
     return int(next(iter(session.execute("PRAGMA page_size")))[0])
 
 
-def _mib(size_bytes: float) -> str:
-    return f"{size_bytes / (1 << 20):.1f} MiB"
-
-
 def _replacement(
     upload: _SpooledUpload,
     user: str,
@@ -285,11 +280,6 @@ def _replacement(
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
         sizes = f"it needs {own_bytes} bytes, but the database may have at most {database.quota_bytes}"
         raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")
-    if size_bytes > transaction.max_replacement_file_bytes:
-        limit = _mib(transaction.max_replacement_file_bytes)
-        sizes = f"it needs {_mib(size_bytes)}, and the limit is {limit}"
-        remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
-        raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is unreachable or runs an older version", remedy)
     transaction.reserve_replacement_space(size_bytes)
     return SqlOutcome(pb.ExecuteResponse(), may_have_written=True, tables=None), image.read_chunks
 
@@ -328,13 +318,6 @@ class RestoreProxy:
         payload = msgpack.packb([caller, self._id, request.SerializeToString()])
         try:
             packed = await self._send(payload, commits=kind == "commit")
-        except errors.PeerFailed as error:
-            if not error.detail.startswith("unknown call "):
-                raise
-            remedy = "upgrade it, or move the leadership with `dqlite-py leader move`"
-            return _error_response(
-                SQLITE_ERROR, f"the leader runs an older version that cannot restore a database; {remedy}"
-            )
         except (errors.NotLeader, errors.PeerUnreachable):
             raise errors.NoLeader from None
         leader_id, index, data = msgpack.unpackb(packed)

@@ -117,7 +117,6 @@ class ResultStream:
         self._tables: TableSet = None  # the tables that the query reads
         self._error: StatementError | None = None  # sent after all rows, and invalidates them
         self._leader_response: pb.QueryResponse | None = None  # set if the query was forwarded
-        self._ignores_version = False  # the leader is too old to accept a forwarded query
         self._pending_rows: list[bytes] = []  # the encoded rows of the unfinished chunk
         self._chunk_bytes = FIRST_CHUNK_BYTES
         self._max_chunk_bytes = MAX_CHUNK_BYTES
@@ -188,7 +187,7 @@ class ResultStream:
         that another SQLite version has built.
         """
         touched = statements.table_access()
-        if touched.uses_other_version_index and not self._ignores_version:
+        if touched.uses_other_version_index:
             raise NotCapable
         return touched.read_tables
 
@@ -312,17 +311,6 @@ class ResultStream:
     def set_leader_response(self, response: pb.QueryResponse) -> None:
         """Use the leader's response to the forwarded query as the result of this stream."""
         self._leader_response = response
-
-    async def start_ignoring_sqlite_version(self, query: Coroutine[Any, Any, int]) -> None:
-        """Start ``query`` on this member, whichever SQLite version has built its SQL indexes.
-
-        A query that uses an index from a different SQLite version is normally forwarded to the
-        leader. This method is the fallback for a leader that is too old to accept forwarded
-        queries. It waits until the first rows may be sent or the query has ended.
-        """
-        self._ignores_version = True
-        self._progress.clear()
-        await self.start(query)
 
     def _ended(self, query: asyncio.Future[int]) -> None:
         if not query.cancelled():

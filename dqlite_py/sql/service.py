@@ -18,12 +18,12 @@ from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.loop.promise import Promise
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.replica.contract import DatabaseCopy, SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import idempotency, unary_query, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
+    CONNECTION_STATE_SUFFIX,
     ReadFreshness,
     encode_write_reply,
     may_read,
@@ -36,7 +36,6 @@ from dqlite_py.sql.access import (
 )
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client, tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness
-from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX, call_leader_with_connection_state
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
@@ -54,7 +53,7 @@ from dqlite_py.sql.writer_shares import Postponed, WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.index_rewrite import rewrite_indexed_expressions
-from dqlite_py.sqlite.user.statements import SQLITE_ERROR, SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
+from dqlite_py.sqlite.user.statements import SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
 from dqlite_py.sqlite.user.virtual_tables import VirtualTableSource, connect_virtual_tables
 
 EXECUTE_CALL: Final = "sql.execute"
@@ -152,13 +151,7 @@ class SqlService:
                     pass  # no effect so far; ``call_leader`` confirms which member leads
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.write_cpu_s
-            if request.HasField("connection"):
-                context = request.database, request.connection, (s.sql for s in request.statements)
-                reply, _ = await call_leader_with_connection_state(
-                    self._replica, EXECUTE_CALL, payload, timeout_s, *context
-                )
-            else:  # the client uses an older driver
-                reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
+            reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
         except asyncio.CancelledError:
             with suppress(errors.DqliteError):  # the statement's own time limit still applies
                 await self.interrupt(request.database, request.idempotency_key, caller)
@@ -257,16 +250,9 @@ class SqlService:
         if len(statements) != 1:
             return None
         try:
-            kept_bytes = change_log.parse_retention_pragma(statements[0].sql)
+            return change_log.parse_retention_pragma(statements[0].sql)
         except ValueError as error:
             raise whole_request_error(SQLITE_MISUSE, str(error)) from None
-        if kept_bytes and self._replica.common_protocol_version() < FeatureVersion.CHANGE_LOG:
-            raise whole_request_error(
-                SQLITE_ERROR,
-                "cannot enable PRAGMA change_log while a server is unreachable or runs an older version: find it "
-                "with `dqlite-py status --cluster`, then start, upgrade or remove it",
-            )
-        return kept_bytes
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
         """Ask the leader to interrupt the statement that runs under this idempotency key, if any.
@@ -274,7 +260,7 @@ class SqlService:
         Raises an AuthRefusal. Only the statement's own response shows whether it was interrupted.
         """
         if key:
-            with suppress(errors.OutcomeUnknown):  # an older leader does not know this call
+            with suppress(errors.OutcomeUnknown):  # the statement then runs until its own time limit
                 payload = msgpack.packb([caller, name, key])
                 await self._replica.call_leader(INTERRUPT_CALL, payload, _INTERRUPT_S)
 
@@ -430,17 +416,11 @@ class SqlService:
         ``stream``.
 
         This is needed if the query uses an SQL index that was built by a SQLite version other than
-        this member's. If the leader is too old to accept the query, it runs here anyway.
+        this member's.
         """
         payload = msgpack.packb([caller, request.SerializeToString()])
-        try:
-            timeout_s = self._timeout_s + self._limits.query_cpu_s
-            reply = await self._replica.call_leader(READ_CALL, payload, timeout_s)
-        except errors.PeerFailed:  # the leader is older and does not know this call
-            databases = self._replica.databases
-            await stream.start_ignoring_sqlite_version(databases.stream(request.database, stream.run_query))
-        else:
-            stream.set_leader_response(pb.QueryResponse.FromString(reply))
+        reply = await self._replica.call_leader(READ_CALL, payload, self._timeout_s + self._limits.query_cpu_s)
+        stream.set_leader_response(pb.QueryResponse.FromString(reply))
 
     async def _serve_read(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)

@@ -19,7 +19,6 @@ from dqlite_py.sql import values
 from dqlite_py.sql.access import APPLIED_INDEX_BYTES, wait_for_own_write
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness
-from dqlite_py.sql.compat import LegacyLeaderGuard, call_leader_with_connection_state
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sql.transactions import TRANSACTION_BEGIN_CALL, TRANSACTION_STEP_CALL, rolled_back_response
@@ -57,8 +56,6 @@ class TransactionProxy:
         self._leader_id = 0
         self._transaction_id = liveness.new_transaction_id()
         self.is_open = False  # the transaction has begun and accepts further requests
-        # Set if the leader runs the first release.
-        self._legacy_guard: LegacyLeaderGuard | None = None
 
     def _set_open(self, value: bool) -> None:
         self.is_open = value
@@ -83,7 +80,7 @@ class TransactionProxy:
         self._liveness.set_connected(self._transaction_id, True)
         try:
             with self._admission.admit(caller, request.begin.database, len(payload)):
-                reply = await self._call_leader(request.begin, payload)
+                reply = await self._replica.call_leader(TRANSACTION_BEGIN_CALL, payload, self._timeout_s)
             self._leader_id, data = msgpack.unpackb(reply)
             response = pb.TransactResponse.FromString(data)
         except StatementError as error:
@@ -97,15 +94,6 @@ class TransactionProxy:
             self._set_open(response.open)
         return response
 
-    async def _call_leader(self, begin: pb.TransactRequest.Begin, payload: bytes) -> bytes:
-        if not begin.HasField("connection"):  # the client uses an older driver
-            return await self._replica.call_leader(TRANSACTION_BEGIN_CALL, payload, self._timeout_s)
-        context = begin.database, begin.connection
-        reply, self._legacy_guard = await call_leader_with_connection_state(
-            self._replica, TRANSACTION_BEGIN_CALL, payload, self._timeout_s, *context
-        )
-        return reply
-
     async def forward(self, request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
         """Forward a statement, commit or rollback of the open transaction, and return the leader's
         response.
@@ -115,12 +103,6 @@ class TransactionProxy:
         the commit may be retried. Other failures are reported in the response.
         """
         commits = request.HasField("commit")
-        if self._legacy_guard is not None and request.HasField("execute"):
-            try:
-                connection = request.connection if request.HasField("connection") else None
-                self._legacy_guard.require_supported([request.execute.sql], connection)
-            except StatementError as error:
-                return pb.TransactResponse(error=values.encode_error(error), open=True)
         try:
             reply = await self._call(request, caller, self._timeout_s + self._statements_s)
         except PeerUnreachable:

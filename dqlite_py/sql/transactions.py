@@ -26,6 +26,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sql import early_reads, idempotency, values
 from dqlite_py.sql.access import (
+    CONNECTION_STATE_SUFFIX,
     encode_write_reply,
     may_read,
     monitor_write_permission,
@@ -35,7 +36,6 @@ from dqlite_py.sql.access import (
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.callbacks import UNEXPECTED_RESULT_ERROR, CallingStatement
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
-from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import (
     MAX_RESULT_BYTES,

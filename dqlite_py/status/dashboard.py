@@ -410,7 +410,7 @@ def _why_no_metrics(member: rpc_pb2.Member) -> str:
     """Return why a member that is not known to be down has sent no report."""
     if member.isWitness:
         return "A witness votes, but has no databases and serves no clients."
-    return "This version does not report metrics." if member.clientURLs else "This member has not started yet."
+    return "This member has not started yet."
 
 
 def _role(member: rpc_pb2.Member, *, is_leader: bool) -> str:

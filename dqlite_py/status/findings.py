@@ -15,6 +15,7 @@ from typing import Any, Final
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
+from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from dqlite_py.status.backup_settings import backup_setting_findings
 from dqlite_py.status.backups import backup_findings
 from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
@@ -153,6 +154,10 @@ class ClusterView:
         """Return whether any responding server has a peer connection to a member."""
         return any(observation.connected for observation in self.peer_observations(member_id))
 
+    def is_too_old(self, member_id: int) -> bool:
+        """Return whether any responding server refuses a member because of that member's release."""
+        return any(observation.is_too_old for observation in self.peer_observations(member_id))
+
     def is_permanent_learner(self, member_id: int) -> bool:
         """Return whether a member is configured to stay a learner, instead of being promoted to a
         voter automatically.
@@ -280,8 +285,8 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
     if len(by_leader) > 1:
         yield _two_leaders(now, sorted(by_leader.values(), key=lambda report: report.status.raftTerm))
         return  # lag is meaningless if the logs may have diverged
-    leadership = list(_leadership(now, now_s))
-    yield from leadership or _cut_off_from_leader(now)
+    # Each of these causes the symptoms of the next, whose remedies would then be misleading.
+    yield from list(_too_old(now)) or list(_leadership(now, now_s)) or _cut_off_from_leader(now)
     yield from _alarms(now)
     yield from _low_disks(now)
     yield from _unlisted(now)
@@ -299,7 +304,9 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
     member = next((record for record in now.members if address in client_addresses(record)), None)
     if member is None:
         return Finding(f"cannot query {address}: {reason}", remedy, Severity.CRITICAL)
-    if reason == CONNECTION_REFUSED_REASON and now.is_connected(member.ID):
+    if now.is_too_old(member.ID):
+        remedy = UPGRADE_ADVICE
+    elif reason == CONNECTION_REFUSED_REASON and now.is_connected(member.ID):
         reason += ", although other members are connected to it"
         remedy = f"unless it is still starting, {ADVERTISE_ADVICE}"
         is_transient = True  # it may have just stopped, and its peers have not noticed yet
@@ -426,6 +433,17 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
             "check again in a few seconds, and check the logs of the unreachable members",
             Severity.CRITICAL,
             is_transient=True,
+        )
+
+
+def _too_old(now: ClusterView) -> Iterator[Finding]:
+    """Yield a finding if some members refuse others, because those run a release that is too old."""
+    if names := sorted(member_name(now, one.ID) for one in now.members if now.is_too_old(one.ID)):
+        has_leader = all(report.status.leader for report in now.reports)
+        yield Finding(
+            f"newer members cannot connect to a release before {PREVIOUS_RELEASE}, which runs on {_joined(names)}",
+            UPGRADE_ADVICE,
+            Severity.CRITICAL if has_leader else Severity.OUTAGE,
         )
 
 
@@ -663,6 +681,8 @@ def _unconnected(now: ClusterView) -> Iterator[Finding]:
         has_run = member.clientURLs or member.isWitness
         if _was_queried(now, member) or not (has_run and seen) or now.is_connected(member.ID):
             continue
+        if now.is_too_old(member.ID):
+            continue  # it is running, and has a finding of its own
         label = f"{member_name(now, member.ID)} ({_joined(member.peerURLs)})"
         if member.isWitness:
             remedy = _remedy_with_removal(START_OR_CHECK_ADVICE, now, member, " and join a new witness")
@@ -702,7 +722,8 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
             names_by_version.setdefault(versions[0], []).append(member_name(now, member.ID))
     if len(names_by_version) > 1:
         parts = "; ".join(f"{version} on {_joined(names)}" for version, names in names_by_version.items())
-        remedy = "finish the rolling upgrade (see docs/upgrading.md)"
+        can_roll = not any(now.is_too_old(member.ID) for member in now.members)
+        remedy = "finish the rolling upgrade (see docs/upgrading.md)" if can_roll else UPGRADE_ADVICE
         yield Finding(f"members run different versions: {parts}", remedy, is_about_other_member=True)
 
 

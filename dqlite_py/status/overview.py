@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from dqlite_py.api.admin import redact_description
 from dqlite_py.cluster.join_protocol import member_to_pb
-from dqlite_py.errors import DqliteError, PeerFailed, PeerUnreachable
+from dqlite_py.errors import DqliteError, PeerUnreachable
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
 from dqlite_py.status.contract import REPORT_PEER_CALL
@@ -83,7 +83,7 @@ class OverviewCollector:
                 if not self._detailed:
                     redact_description(reports[member.id].server.description)
             # A missing witness is reported through its peers' connections.
-            elif packed and member.client_urls:
+            elif member.client_urls:
                 unreachable.append(UnreachableServer(address, packed))
         servers = tuple(one.server for one in reports.values())
         return ClusterView(taken_s, servers, tuple(unreachable)), reports
@@ -92,12 +92,9 @@ class OverviewCollector:
         """Request a member's status report over the peer connection.
 
         On success, returns the encoded report as bytes. On failure, returns the reason as a string.
-        An empty string means that the member's release is too old to support the request.
         """
         try:
             return await self._replica.call_member(member_id, REPORT_PEER_CALL, b"", REPORT_TIMEOUT_S)
-        except PeerFailed:
-            return ""
         except PeerUnreachable:
             return PEER_UNREACHABLE_REASON
         except DqliteError:

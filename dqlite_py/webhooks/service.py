@@ -17,7 +17,6 @@ from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
 from dqlite_py.kv.commands import KvCommand, KvCommandKind, TableUpdate
 from dqlite_py.pb import webhook_pb2 as pb
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Random
@@ -42,7 +41,6 @@ _REQUEST_TYPES: Final[dict[str, Any]] = {
     kind.__name__: kind for kind in (pb.SetWebhookRequest, pb.ResetWebhookRequest, pb.RemoveWebhookRequest)
 }
 _RESTORED_ERROR: Final = str(ChangesUnavailable(reason="the cluster was restored or reset, and may be a copy"))
-_OLD_LEADER_ERROR: Final = "the leader's version has no webhooks. Upgrade it, or run `dqlite-py leader move`"
 
 
 class WebhookService:
@@ -50,7 +48,7 @@ class WebhookService:
 
     Changes are forwarded to the leader, which checks the caller's role just before it writes. They
     raise an AuthRefusal, InvalidWebhook, WebhookNotFound, DatabaseNotFound, NothingKept if the change
-    log is off, NotCapable if the leader's version has no webhooks, or a replication error.
+    log is off, or a replication error.
     """
 
     def __init__(
@@ -101,11 +99,8 @@ class WebhookService:
 
     def _status(self, stored: Webhook) -> pb.WebhookStatus:
         progress = self._live(stored).progress
-        older = self._replica.members_older_than(FeatureVersion.WEBHOOKS)
         if stored.cluster != self._cluster:
             progress = progress._replace(state=State.STOPPED, error=_RESTORED_ERROR)
-        elif any(member.id == self._replica.leader_id for member in older):
-            progress = progress._replace(state=State.SERVER, error=_OLD_LEADER_ERROR)
         return pb.WebhookStatus(
             database=stored.database,
             url=stored.target.url,
@@ -122,12 +117,7 @@ class WebhookService:
 
     async def _forward(self, request: Any, caller: Caller | None) -> str:
         payload = msgpack.packb([caller, type(request).__name__, request.SerializeToString()])
-        try:
-            return (await self._replica.call_leader(_CHANGE_CALL, payload, _CHANGE_TIMEOUT_S)).decode()
-        except errors.PeerFailed as error:
-            if error.detail.startswith("unknown call "):
-                raise errors.NotCapable from None
-            raise
+        return (await self._replica.call_leader(_CHANGE_CALL, payload, _CHANGE_TIMEOUT_S)).decode()
 
     # --- changes, on the leader -------------------------------------------------------------------
     async def _serve_change(self, payload: bytes) -> bytes:

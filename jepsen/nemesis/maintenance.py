@@ -39,10 +39,10 @@ class AddressChange(Nemesis):
 
 
 class RollingUpgrade(Nemesis):
-    """Switches one member at a time between the first release and the checkout."""
+    """Switches one member at a time between the previous release and the checkout."""
 
     name = "upgrade"
-    needs = NemesisNeeds(released=released.FIRST)
+    needs = NemesisNeeds(released=released.PREVIOUS)
 
     def start(self) -> Any:
         node = self.random.choice(self.cluster.nodes)
@@ -57,13 +57,6 @@ class RollingUpgrade(Nemesis):
         for node in down:
             node.start(wait=False)
         return names(down)
-
-
-class RollingUpgradeFromSecond(RollingUpgrade):
-    """Switches one member at a time between the second release and the checkout."""
-
-    name = "upgrade-second"
-    needs = NemesisNeeds(released=released.SECOND)
 
 
 def switch_version(node: NodeProcess, commit: str) -> str:

@@ -21,7 +21,6 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
-from harness.released import COMMITS
 from tests.kit.clients.users import UserClient, add_user, enable_auth_with_users
 from tests.kit.simulation.scenarios import run_scenario
 from tests.kit.simulation.served_cluster import ServedCluster
@@ -148,9 +147,8 @@ def test_a_revocation_ends_only_the_watch_of_that_token_and_the_commands_leak_no
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_released_leader_deletes_the_tokens_of_a_deleted_user(commit: str) -> None:
-    with Cluster(released_server(commit), 2) as cluster:
+def test_a_released_leader_deletes_the_tokens_of_a_deleted_user() -> None:
+    with Cluster(released_server(), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start().move_leader_to(new)
@@ -160,10 +158,9 @@ def test_a_released_leader_deletes_the_tokens_of_a_deleted_user(commit: str) -> 
             token, roots = (command(new, "issue", name).stdout.strip() for name in ("alice", "root"))
             new.restart()
             eventually(lambda: http_status(new, token) == 200, "the token to work after a restart")
-            assert "invalid auth token" in str(refusal_by(old, token))
+            eventually(lambda: http_status(old, token) == 200, "the token to work on the released member")
             if client.call(rpc.StatusRequest(), root).leader != old_id:
                 client.call(rpc.MoveLeaderRequest(targetID=old_id), root)
-            assert "upgrade" in command(new, "revoke", token).stderr
             assert http_status(new, token) == 200
             client.call(rpc.AuthUserChangePasswordRequest(name="root", password="secret"), roots)
             client.call(rpc.AuthUserDeleteRequest(name="alice"), roots)
@@ -185,8 +182,3 @@ def http_status(member: ServerProcess, token: str) -> int:
     except urllib.error.HTTPError as error:
         with error:
             return error.code
-
-
-def refusal_by(member: ServerProcess, token: str) -> Any:
-    with UserClient(member.address.client) as client:
-        return client.outcome(rpc.RangeRequest(key=b"a"), token)

@@ -47,7 +47,8 @@ def rows_in(path: str, name: str, query: str) -> list[tuple[object, ...]]:
 
 
 @pytest.mark.parametrize(
-    ("size", "release"), [(1, ""), *(pytest.param(*case, marks=LONG) for case in ((3, ""), (1, FIRST), (1, SECOND)))]
+    ("size", "release"),
+    [(1, ""), *(pytest.param(*case, marks=LONG) for case in ((3, ""), (1, FIRST), (1, SECOND), (1, THIRD)))],
 )
 def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(tmp_path: Path, size: int, release: str) -> None:
     seed = random.randrange(1 << 32)

@@ -18,7 +18,7 @@ import dqlite_py
 from harness.mixed_versions import released_server
 from harness.processes import Cluster, addresses
 from harness.products import TOKEN
-from harness.released import COMMITS
+from harness.released import OLDER
 from tests.client.programs.generator import COMMIT, Step, run_step
 
 pytestmark = pytest.mark.process
@@ -233,7 +233,7 @@ def test_the_sqlite_scheme_falls_back_to_built_ins_as_in_earlier_releases(url: s
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
+@pytest.mark.parametrize("commit", OLDER)
 def test_a_released_server_does_not_run_a_replaced_built_in(commit: str) -> None:
     with Cluster(released_server(commit), size=1) as cluster, ExitStack() as stack:
         url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"

@@ -20,7 +20,7 @@ class MemberListReplica:
         self.member_id = member_id
         self.leader = leader
         self.is_leader = leader is None
-        self.older: list[Member] = []  # members whose version has no witnesses
+        self.too_old: set[int] = set()  # running members whose release is refused
         self.records: list[Member] = [Member(1, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:2",), False)]
         self.token_ids: list[str] = []
         self.barriers = 0
@@ -60,8 +60,8 @@ class MemberListReplica:
         self.removed.append(member_id)
         self.records = [one for one in self.records if one.id != member_id]
 
-    def members_older_than(self, _version: int) -> list[Member]:
-        return self.older
+    def too_old_members(self) -> frozenset[int]:
+        return frozenset(self.too_old)
 
     async def add_member(
         self,

@@ -68,12 +68,11 @@ def test_an_admitted_member_that_never_started_can_be_replaced() -> None:
 def test_one_witness_may_join_an_even_number_of_servers() -> None:
     first, second = (Member(number, f"n{number}", (f"http://{number}:1",), ("http://c:2",), False) for number in (1, 2))
     witness = Member(3, "w", ("http://w:1",), (), False, is_witness=True)
-    assert witness_rejection_reason([first, second], []) == ""
-    assert "second server" in witness_rejection_reason([first], [])
+    assert witness_rejection_reason([first, second]) == ""
+    assert "second server" in witness_rejection_reason([first])
     third = replace(first, id=4)
-    assert "3 servers" in witness_rejection_reason([first, second, third], [])
-    assert "member remove 3" in witness_rejection_reason([first, second, witness], [])
-    assert "upgrade n2 first" in witness_rejection_reason([first, second], [second])
+    assert "3 servers" in witness_rejection_reason([first, second, third])
+    assert "member remove 3" in witness_rejection_reason([first, second, witness])
 
 
 def test_a_witness_that_was_a_voter_cannot_return_without_its_data() -> None:

@@ -24,6 +24,7 @@ from dqlite_py.cluster.initial_state import ClusterOrigin
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeRejected, derive_probe_key, send_probe, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
+from dqlite_py.peers.contract import UPGRADE_ADVICE
 from dqlite_py.peers.frames import read_frame_body
 from dqlite_py.replica.contract import Member
 from tests.kit.simulation.loop import run_virtual
@@ -246,7 +247,7 @@ def test_members_of_an_older_version_are_not_mistaken_for_servers_without_data(
 
     with caplog.at_level(logging.WARNING):
         run_virtual(main)
-    assert "--server URL --token TOKEN" in caplog.records[0].reason  # type: ignore[attr-defined]
+    assert UPGRADE_ADVICE in caplog.records[0].reason  # type: ignore[attr-defined]
 
 
 def test_initial_cluster_state_existing_never_creates_a_cluster(caplog: pytest.LogCaptureFixture) -> None:

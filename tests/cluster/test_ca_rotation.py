@@ -25,7 +25,6 @@ from harness.etcdctl import FollowedCommand, etcdctl
 from harness.mixed_versions import released_server
 from harness.pki import Authority
 from harness.processes import eventually, run
-from harness.products import Dqlite
 from harness.provisioned import (
     H2_PREFACE,
     NEW_TOKEN,
@@ -40,7 +39,6 @@ from harness.provisioned import (
     machines,
     rotate,
 )
-from harness.released import SECOND
 from harness.tls_servers import secure_cluster
 from tests.kit.requirements import MOUNTS, requires
 
@@ -167,17 +165,11 @@ def test_a_rotation_waits_for_a_member_that_is_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_member_of_an_earlier_release_blocks_a_rotation(tmp_path: Path) -> None:
+def test_a_member_of_the_previous_release_takes_part_in_a_rotation(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as cluster:
-        cluster[1].runs_as(released_server(SECOND))
+        cluster[1].runs_as(released_server())
         install(cluster, derived=True)
-        old, before = shutil.copytree(cluster[0].certs, tmp_path / "old"), cluster[0].files()
-        refusal = cluster[0].certificate("rotate-ca")
-        assert "cannot check n2" in refusal.err
-        assert "upgrade" in refusal.err
-        assert cluster[0].files() == before
-        cluster[1].runs_as(Dqlite())
-        cluster[1].restart()
+        old = shutil.copytree(cluster[0].certs, tmp_path / "old")
         rotate(cluster)
         assert_rotated(cluster, old)
 

@@ -38,7 +38,6 @@ from harness.provisioned import (
     machines,
     rotate,
 )
-from harness.released import SECOND
 from tests.kit.requirements import ROOT_USER, requires
 
 pytestmark = pytest.mark.process
@@ -274,7 +273,7 @@ def test_every_client_is_authenticated_as_the_certificates_user(tmp_path: Path) 
 @pytest.mark.long
 def test_new_machines_join_a_cluster_of_an_earlier_release(tmp_path: Path) -> None:
     with machines(tmp_path, 2, witness=True) as (first, second, witness):
-        first.runs_as(released_server(SECOND))
+        first.runs_as(released_server())
         install([first], derived=True)
         for machine in (second, witness):
             assert machine.provision(f"--server={first.url}") is None

@@ -162,25 +162,12 @@ def test_transient_errors_are_retried() -> None:
     assert asyncio.run(join_through(leader)).member_id == 2
 
 
-def test_a_witness_is_admitted_only_once_all_members_support_witnesses() -> None:
+def test_a_server_without_client_urls_is_admitted_as_a_witness() -> None:
     replica = MemberListReplica()
-    replica.records.append(Member(7, "old", ("http://o:1",), ("http://o:2",), False))
-    replica.older = replica.records[1:]
+    replica.records.append(Member(7, "second", ("http://o:1",), ("http://o:2",), False))
     witness = replace(REQUEST, name="w", client_urls=())
-    with pytest.raises(StartRefused, match="upgrade old first"):
-        asyncio.run(join_through(replica, witness))
-    replica.older = []
     result = asyncio.run(join_through(replica, witness))
     assert next(one for one in replica.records if one.id == result.member_id).is_witness
-
-
-def test_a_server_of_an_older_version_refuses_a_witness(monkeypatch: pytest.MonkeyPatch) -> None:
-    def older(request: JoinRequest) -> str:
-        return "" if request.client_urls else "1 to 16 client URLs are needed"
-
-    monkeypatch.setattr("dqlite_py.cluster.admission.join_request_error", older)
-    with pytest.raises(StartRefused, match=r"witness.*upgrade"):
-        asyncio.run(join_through(MemberListReplica(), replace(REQUEST, client_urls=())))
 
 
 def test_a_wrong_token_is_refused_without_retries() -> None:

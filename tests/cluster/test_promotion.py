@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from dqlite_py.cluster.admission import MIN_STABLE_S, LearnerPromoter
-from dqlite_py.errors import LearnerNotReady, NotLeader, PeerFailed
+from dqlite_py.errors import LearnerNotReady, NotLeader
 from dqlite_py.replica.contract import Member
 from tests.cluster.member_list_replica import MemberListReplica
 from tests.kit.simulation.loop import run_virtual
@@ -94,17 +94,12 @@ def test_a_flapping_learner_is_not_promoted_until_it_is_stable() -> None:
     run_promoter(replica, scene)
 
 
-def test_an_older_member_without_the_ping_call_counts_as_alive() -> None:
+def test_a_joiner_that_is_too_old_is_removed_at_once_but_no_other_member_is() -> None:
     replica = MemberListReplica()
-    replica.records.append(learner(2))
-    promoter = LearnerPromoter(cast(Any, replica))
-
-    async def unknown(_: bytes) -> bytes:
-        raise PeerFailed(detail="unknown call")
-
-    replica.calls = dict.fromkeys(replica.calls, unknown)
-    asyncio.run(promoter.promote_ready_learners())
-    assert replica.promoted == [2]
+    replica.records += [learner(2, (), let_in=True), learner(3, ()), learner(4, let_in=True)]
+    replica.away = replica.too_old = {2, 3, 4}
+    asyncio.run(LearnerPromoter(cast(Any, replica)).promote_ready_learners())
+    assert (replica.removed, replica.promoted) == ([2], [])
 
 
 def test_an_abandoned_join_is_removed_but_a_member_added_by_an_operator_is_not(

@@ -37,13 +37,11 @@ def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberP
         (SERVERS, running(SERVERS[1], 90, term=1), ""),
         (SERVERS, running(SERVERS[1], 51), "Stop n2 and run --cluster-reset there"),
         (SERVERS, running(SERVERS[1], 40, term=3), "Stop n2 and run --cluster-reset there"),
-        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.RUNNING), "older version"),
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNIDENTIFIED, "expired"), "url: expired"),
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.REPORTS_REMOVAL), "no longer a member"),
         (SERVERS[:3], running(SERVERS[1], 10), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=50), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=51), "Otherwise stop the witness"),
-        (WITH_WITNESS, MemberProbeResult(WITNESS, "url", ProbeOutcome.RUNNING), "stop the witness"),
     ],
 )
 def test_the_refusal_names_the_step_that_applies(

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -94,7 +95,7 @@ def test_the_script_installs_an_earlier_release(machine: SystemdMachine) -> None
 
 
 def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: list[SystemdMachine]) -> None:
-    first, second, witness = machines
+    first, _, witness = machines
     script = subprocess.check_output(["git", "show", f"{SECOND}:install.sh"], cwd=REPOSITORY)
     roles = (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}")
     for machine, role in zip(machines, roles, strict=True):
@@ -103,11 +104,11 @@ def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: lis
         machine.check_output(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}")
     first.check_output("cp -a /etc/dqlite-py /tmp/old")
     for machine in machines:
-        if machine is second:
-            assert "upgrade" in first.run("dqlite-py certificate rotate-ca").stderr
+        machine.check_output("systemctl stop dqlite-py")
         (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
         paths.write_text(paths.read_text().replace("/opt/released", "/srv/dqlite_py"))
-        machine.install_successfully("")
+    with ThreadPoolExecutor(len(machines)) as pool:  # the installer waits for a quorum
+        list(pool.map(lambda machine: machine.install_successfully(""), machines))
     assert can_write(first, "/tmp/old/client")
 
     new_token = first.check_output("dqlite-py token --generate")

@@ -50,7 +50,7 @@ pytestmark = [
 TIMEOUT_S = 300.0
 STRICT = "set -e\n"
 RELEASE = "srv/release"
-RELEASE_VERSION = "0.1.0+g6c5c114"  # as 0.2.0 reports it
+RELEASE_VERSION = "0.3.0+gcb7bb6f"
 CONFIGMAPS = f"{NAMESPACE}/configmaps"
 
 
@@ -97,11 +97,11 @@ class Cluster:
 def set_up(cluster: Cluster, *, from_release: bool) -> None:
     preamble = STRICT
     if from_release:
-        released.source(released.SECOND)  # raises NotInClone
+        released.source(released.PREVIOUS)  # raises NotInClone
         for machine in cluster.machines:
             clone = machine.path / RELEASE
             subprocess.run(["git", "clone", "--quiet", "--shared", "--no-checkout", REPOSITORY, clone], check=True)
-            subprocess.run(["git", "-C", clone, "checkout", "--quiet", released.SECOND], check=True)
+            subprocess.run(["git", "-C", clone, "checkout", "--quiet", released.PREVIOUS], check=True)
         preamble += f"cd /{RELEASE}\nunset INSTALL_DQLITE_PY_SOURCE\n"
     install_datastore(cluster.machines, preamble)
     cluster.set_up_k3s(cluster.machines)

@@ -89,6 +89,6 @@ def test_pairs_that_did_not_run_say_why(tmp_path: Path) -> None:
     outcomes = read_outcomes(tmp_path)
     assert any(each.get("skipped") == NOT_RUN for each in outcomes)
     text = summary_page(outcomes)
-    assert "`rewind` under `upgrade`: version 0.1.0 does not archive changes" in text
+    assert "`membership` under `corrupt`: a damaged member is replaced" in text
     assert "under `pause`; everything under `pause-leader`" in text
     assert "`membership` under `member`: the nemesis changes the member list" in text

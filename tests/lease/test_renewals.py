@@ -113,11 +113,3 @@ def test_a_lease_that_is_being_revoked_does_not_block_other_renewals() -> None:
         assert leader.batches[0] == (100, 1)
 
     run_scenario(scene)
-
-
-def test_a_leader_without_batch_support_gets_individual_renewals() -> None:
-    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
-        leader.failure = errors.PeerFailed(detail="unknown call")
-        assert [await renewed for renewed in [renewals.renew(1), renewals.renew(2)]] == [8, 8]
-
-    run_scenario(scene)

@@ -30,21 +30,11 @@ MUTANTS: Final = (
     Mutant(
         name="last-stamp-is-trimmed-away",
         within="CommitStamper.catalog_with_last_stamp",
-        old="StampState(self._committed_us, self.all_members_support_stamps)",
-        new="StampState(0, self.all_members_support_stamps)",
+        old="StampState(self._committed_us, all_members_support=True)",
+        new="StampState(0, all_members_support=True)",
         slip="the log is expected to contain the last stamp",
         breaks=('invariant "monotonic commit time": a new leader continues from the last committed stamp'),
         chosen_from="design",
         likely=("test_the_last_stamp_survives_a_restart_with_an_empty_log",),
-    ),
-    Mutant(
-        name="stamps-follow-the-addition-of-a-member",
-        within="Leadership.on_member_proposed",
-        old="self._joining_index = index",
-        new="",
-        slip="a member matters only once its addition is applied",
-        breaks=('invariant "monotonic commit time": an entry is stamped only if all members can read it'),
-        chosen_from="design",
-        likely=("test_no_entry_after_the_addition_of_an_unknown_member_is_stamped",),
     ),
 )

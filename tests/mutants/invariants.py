@@ -633,7 +633,6 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_multi_part_transaction_is_atomic_on_every_member",
                 "test_a_transaction_without_its_last_part_has_no_effect",
                 "test_a_checkpoint_between_the_parts_keeps_them_in_the_log",
-                "test_nothing_is_written_in_parts_before_all_members_can_read_it",
             ),
         ),
         Invariant(
@@ -657,12 +656,11 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "28. **Monotonic commit time.**",
-            ("test_commit_stamps", "test_cluster_time", "test_upgrade_stamps"),
+            ("test_commit_stamps", "test_cluster_time"),
             (
                 "leader-trusts-its-own-clock",
                 "stamps-follow-a-clock-backwards",
                 "last-stamp-is-trimmed-away",
-                "stamps-follow-the-addition-of-a-member",
             ),
         ),
     ),

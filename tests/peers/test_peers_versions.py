@@ -7,14 +7,18 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerInfo, VersionRange
-from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.cluster.peer_probe import require_supported_release
+from dqlite_py.errors import StartRefused
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, UPGRADE_ADVICE, PeerInfo, VersionRange
+from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame
 from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker
 from tests.kit.simulation.loop import run_virtual
-from tests.kit.simulation.members import SimMember, address, heartbeat, running, until
+from tests.kit.simulation.members import CLUSTER_ID, SimMember, address, heartbeat, running, until
 from tests.kit.simulation.network import SimNetwork
 
-OLD = VersionRange(2, 2)
+NEWEST = SUPPORTED_VERSIONS.highest
+NEXT = VersionRange(NEWEST, NEWEST + 1)
+TOO_OLD = VersionRange(2, SUPPORTED_VERSIONS.lowest - 1)
 
 
 def network(seed: object = 1) -> SimNetwork:
@@ -24,10 +28,10 @@ def network(seed: object = 1) -> SimNetwork:
 @pytest.mark.parametrize(
     ("first", "second", "agreed"),
     [
-        (SUPPORTED_VERSIONS, SUPPORTED_VERSIONS, 7),
-        (SUPPORTED_VERSIONS, OLD, 2),
-        (OLD, SUPPORTED_VERSIONS, 2),
-        (SUPPORTED_VERSIONS, VersionRange(3, 8), 7),
+        (SUPPORTED_VERSIONS, SUPPORTED_VERSIONS, NEWEST),
+        (SUPPORTED_VERSIONS, VersionRange(2, NEWEST), NEWEST),
+        (NEXT, SUPPORTED_VERSIONS, NEWEST),
+        (NEXT, NEXT, NEWEST + 1),
     ],
 )
 def test_two_members_agree_on_the_highest_version_that_both_speak(
@@ -48,45 +52,59 @@ def test_two_members_agree_on_the_highest_version_that_both_speak(
     run_virtual(main)
 
 
-def test_members_exchange_peer_info_except_in_version_2() -> None:
+def test_members_exchange_peer_info() -> None:
     async def main() -> None:
         net = network()
-        new, other = SimMember(net, 1, [2, 3]), SimMember(net, 2, [1])
-        old = SimMember(net, 3, [1], versions=OLD)
-        async with running(new, other, old):
-            await new.until_connected(2)
-            assert new.transport.peer_infos() == {
-                2: PeerInfo(SUPPORTED_VERSIONS.highest, "1.2", (f"http://{address(2)}",), "3.2"),
-                3: PeerInfo(2),
-            }
+        one, two = SimMember(net, 1, [2]), SimMember(net, 2, [1])
+        async with running(one, two):
+            await one.until_connected()
+            assert one.transport.peer_infos() == {2: PeerInfo(NEWEST, "1.2", (f"http://{address(2)}",), "3.2")}
 
     run_virtual(main)
 
 
-def test_a_member_of_version_2_sends_and_gets_the_frames_of_version_2() -> None:
-    """Its dialer accepts exactly these frames, without extensions."""
-
+def test_a_member_that_is_too_old_is_refused_in_both_directions_until_it_is_upgraded() -> None:
     async def main() -> None:
         net = network()
-        got: list[Any] = []
-        read = read_frame_body
+        new, old = SimMember(net, 1, [2]), SimMember(net, 2, [1], versions=TOO_OLD)
+        async with running(new):
+            async with running(old):
+                for member in (new, old):
+                    await until(lambda member=member: UPGRADE_ADVICE in str(member.handler.disconnected))
+                    await until(lambda member=member: UPGRADE_ADVICE in str(member.handler.rejected))
+                    assert member.transport.connected_peers() == member.transport.inbound_members() == frozenset()
+                assert (new.transport.too_old_peers(), old.transport.too_old_peers()) == ({2}, set())
+            async with running(SimMember(net, 2, [1])):
+                await new.until_connected()
+                assert new.transport.too_old_peers() == frozenset()
 
-        async def recording(stream: Any, limit_bytes: int, begun: bytes = b"") -> bytes:
-            body = await read(stream, limit_bytes, begun)
-            got.append(decode_frame_body(body))
-            return body
+    run_virtual(main)
 
-        old, new = SimMember(net, 1, [2], versions=OLD), SimMember(net, 2, [])
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("dqlite_py.peers.handshake.read_frame_body", recording)
-            patch.setattr("dqlite_py.peers.inbound.read_frame_body", recording)
-            async with running(old, new):
-                await old.until_connected()
-        hello, challenge, proof, welcome = got
-        assert len(hello) == 9
-        assert (challenge[:2], len(challenge)) == (["challenge", 2], 4)
-        assert (proof[0], len(proof)) == ("proof", 2)
-        assert welcome == ["welcome"]
+
+def test_a_server_without_the_secret_does_not_count_as_a_member_that_is_too_old() -> None:
+    async def main() -> None:
+        net = network()
+        new, stranger = SimMember(net, 1, [2]), SimMember(net, 2, [], versions=TOO_OLD, secret=b"the secret of another")
+        async with running(new, stranger):
+            await until(lambda: "tokens differ" in str(new.handler.disconnected))
+            assert new.transport.too_old_peers() == frozenset()
+
+    run_virtual(main)
+
+
+def test_a_joining_server_queries_the_version_without_being_rejected_or_admitted() -> None:
+    async def main() -> None:
+        net = network()
+        current, old = SimMember(net, 1, []), SimMember(net, 2, [], versions=TOO_OLD)
+        joiner = net.node("joiner")
+        async with running(current, old):
+            await asyncio.sleep(0.01)
+            await require_supported_release(joiner, [address(1)], CLUSTER_ID, 1)
+            await require_supported_release(joiner, [address(3)], CLUSTER_ID, 3)  # unreachable
+            with pytest.raises(StartRefused) as refused:
+                await require_supported_release(joiner, [address(3), address(2)], CLUSTER_ID, 2)
+            assert UPGRADE_ADVICE in refused.value.reason
+            assert (current.handler.rejected, current.transport.peer_infos()) == ([], {})
 
     run_virtual(main)
 
@@ -106,17 +124,14 @@ def test_a_member_that_moved_is_dialed_at_its_advertised_url() -> None:
     run_virtual(main)
 
 
-def test_a_removed_member_is_notified_if_its_version_supports_it() -> None:
+def test_a_removed_member_is_notified() -> None:
     async def main() -> None:
         net = network()
         one, new = SimMember(net, 1, []), SimMember(net, 2, [1])
-        old = SimMember(net, 3, [1], versions=OLD)
-        one.handler.removed = {2, 3}
-        async with running(one, new, old):
+        one.handler.removed = {2}
+        async with running(one, new):
             await until(lambda: new.handler.removal_notices)
             assert new.transport.connected_peers() == frozenset()
-            await old.until_connected()
-            assert old.handler.removal_notices == []
 
     run_virtual(main)
 
@@ -125,14 +140,13 @@ def test_members_of_the_cluster_before_a_reset_get_a_removal_notice() -> None:
     async def main() -> None:
         net = network()
         reset = SimMember(net, 1, [], cluster_id=0xC2, former_clusters=frozenset({0xC1}))
-        left, old = SimMember(net, 2, [1]), SimMember(net, 3, [1], versions=OLD)
+        left = SimMember(net, 2, [1])
         stranger = SimMember(net, 4, [1], cluster_id=0xC3)
-        async with running(reset, left, old, stranger):
+        async with running(reset, left, stranger):
             await until(lambda: left.handler.removal_notices)
-            await until(lambda: old.handler.disconnected and stranger.handler.disconnected)
-            assert old.handler.removal_notices == stranger.handler.removal_notices == []
+            await until(lambda: stranger.handler.disconnected)
+            assert stranger.handler.removal_notices == []
             assert reset.transport.inbound_members() == frozenset()
-            assert "another cluster" in old.handler.disconnected[0][1]
             assert "another cluster" in stranger.handler.disconnected[0][1]
 
     run_virtual(main)
@@ -200,7 +214,7 @@ def test_members_that_change_their_secret_one_by_one_stay_connected() -> None:
                 await two.until_connected()
         net = network()
         changed = SimMember(net, 1, [], secret=second, former_secret=first)
-        earlier = SimMember(net, 2, [1], secret=first, versions=OLD)
+        earlier = SimMember(net, 2, [1], secret=first)
         wrong = SimMember(net, 3, [1], secret=third)
         async with running(changed, earlier, wrong):
             await earlier.until_connected()

@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.peers.wall_clock import PeerClockEstimate
-from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
@@ -21,7 +18,6 @@ from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
 NEXT_PING_S = 1.5
-WITHOUT_CLOCKS = VersionRange(2, 6)
 
 
 def true_s() -> float:
@@ -40,27 +36,6 @@ def error_of(member: SimReplica) -> float:
     reading = member.replica.cluster_time()
     assert (reading.is_reliable, reading.problem) == (True, "")
     return reading.unix_s - true_s()
-
-
-class Versioned(SimReplica):
-    """A member whose peer protocol can be changed for its next start."""
-
-    versions = SUPPORTED_VERSIONS
-
-    def settings(self) -> ReplicaSettings:
-        return replace(super().settings(), peer_versions=self.versions)
-
-
-class VersionedCluster(SimCluster):
-    def make_member(self, number: int) -> SimReplica:
-        return Versioned(self, number)
-
-
-async def restart_as(member: SimReplica, versions: VersionRange) -> None:
-    assert isinstance(member, Versioned)
-    await member.crash()
-    member.versions = versions
-    await member.start()
 
 
 @pytest.mark.parametrize("jump_s", [-3600.0, 1.5, 2.3e9])
@@ -164,18 +139,6 @@ def test_a_lone_voter_stops_trusting_its_own_clock_as_soon_as_a_second_voter_is_
         assert not voter.replica.cluster_time().is_reliable
 
     run_scenario(tmp_path, scene, size=1)
-
-
-def test_voters_of_an_older_version_do_not_count(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        first, *older = cluster.members
-        for member in older:
-            await restart_as(member, WITHOUT_CLOCKS)
-            set_clock(member, 99.0)
-        await asyncio.sleep(10.0)
-        assert abs(error_of(first)) < 0.01
-
-    run_scenario(tmp_path, scene, kind=VersionedCluster)
 
 
 def test_a_slow_pong_keeps_the_precise_bounds_unless_it_contradicts_them() -> None:

@@ -11,12 +11,11 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DqliteError, InvariantBroken, NewerFormat
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS
 from dqlite_py.raft import EntryKind, LogCompacted
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import CommitStamp, FramesEntry
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.simulation.join import JoiningReplica, join, peer_url
+from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
     isolate,
     leader_of,
@@ -29,17 +28,11 @@ from tests.kit.simulation.scenarios import (
 )
 from tests.replica.test_cluster_time import (
     NEXT_PING_S,
-    WITHOUT_CLOCKS,
-    Versioned,
-    VersionedCluster,
-    restart_as,
     set_clock,
     true_s,
 )
 
 YEAR_2099_S = 2.4e9
-WINDOW_S = 60.0
-WITH_WINDOW = replace(SMALL_LIMITS, downgrade_window_s=WINDOW_S)
 WITHOUT_TAIL = replace(SMALL_LIMITS, catch_up_entries=0)
 CONTENTS = (
     entries.encode_frames(7, 2, 5, b"note", b"frames"),
@@ -91,19 +84,6 @@ async def move_leader(cluster: SimCluster, target: SimReplica | None = None) -> 
     target = target or others_than(cluster, leader)[0]
     await leader.replica.transfer_leadership(target.number)
     await cluster.wait_for(lambda: cluster.leader is target, "the new leader")
-
-
-class OlderJoiner(Versioned, JoiningReplica):
-    versions = WITHOUT_CLOCKS
-
-
-class StartsMixed(VersionedCluster):
-    """The second member starts with a version that reads no stamps."""
-
-    def make_member(self, number: int) -> SimReplica:
-        member = Versioned(self, number)
-        member.versions = WITHOUT_CLOCKS if number == 2 else SUPPORTED_VERSIONS
-        return member
 
 
 # --- the format -----------------------------------------------------------------------------------
@@ -223,56 +203,6 @@ def test_a_leader_that_has_only_a_snapshot_continues_from_the_last_stamp(tmp_pat
 
 
 # --- when entries are stamped ---------------------------------------------------------------------
-def test_stamps_begin_when_the_downgrade_window_has_passed(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        assert await write(cluster) is None
-        await restart_as(cluster.members[1], SUPPORTED_VERSIONS)
-        await asyncio.sleep(WINDOW_S - 5)
-        assert await write(cluster) is None
-        await asyncio.sleep(10)
-        assert await write(cluster) == current()
-
-    run_scenario(tmp_path, scene, limits=WITH_WINDOW, kind=StartsMixed)
-
-
-def test_an_older_joiner_sees_no_stamp_and_starts_a_new_downgrade_window(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        assert await write(cluster) == current()
-        joiner = await join(cluster, leader_of(cluster), OlderJoiner)
-        await settle_follower(cluster, joiner)
-        await write(cluster)
-        await restart_as(joiner, SUPPORTED_VERSIONS)
-        await asyncio.sleep(WINDOW_S - 5)
-        await write(cluster)
-        await settle_follower(cluster, joiner)
-        assert stamps_in(joiner) == [None, None]
-        await asyncio.sleep(10)
-        assert await write(cluster) == current()
-
-    run_scenario(tmp_path, scene, size=1, limits=WITH_WINDOW)
-
-
-def test_no_entry_after_the_addition_of_an_unknown_member_is_stamped(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = leader_of(cluster)
-        before = leader.raw.last_index
-        adding = asyncio.ensure_future(leader.replica.add_member([peer_url(4)], is_learner=True))
-        while leader.raw.last_index == before:
-            await asyncio.sleep(0)
-        assert await write(cluster) is None
-        added = await adding
-        for member in cluster.members:
-            await member.crash()
-        for member in cluster.members:
-            await member.start()
-        assert await write(cluster) is None
-        await leader_of(cluster).replica.remove_member(added.id)
-        await asyncio.sleep(0.5)
-        assert await write(cluster) == current()
-
-    run_scenario(tmp_path, scene)
-
-
 @pytest.mark.parametrize("is_trimmed", [False, True])
 def test_stamps_continue_after_a_restart_while_a_member_stays_down(tmp_path: Path, is_trimmed: bool) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -13,9 +13,10 @@ from dqlite_py.cli.main import main
 from dqlite_py.journal import base_index
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.system.disk import OsDisk
-from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
+from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
+from harness.released import FIRST
 from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 
@@ -188,9 +189,8 @@ def all_summed(server: ServerProcess) -> bool:
     return sums is not None and len(sums) >= pages and 0 not in sums
 
 
-def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) -> None:
-    released = released_server()
-    with Cluster(released, options=Options(snapshot_count=40), directory=tmp_path) as cluster:
+def test_the_files_of_the_first_release_get_checksums(tmp_path: Path) -> None:
+    with Cluster(released_server(FIRST), options=Options(snapshot_count=40), directory=tmp_path) as cluster:
         cluster.start()
         member, numbers = cluster.members[0], iter(range(10_000))
 
@@ -199,19 +199,13 @@ def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) ->
                 cluster.wait_leader().client.put(b"key %d" % next(numbers), b"x" * 500)
             cluster.wait_same_revision()
 
-        def upgrade() -> None:
-            restart_as(cluster, member, CURRENT_SERVER)
-            # Pages that were replayed from the log get checksums when a checkpoint writes them.
-            check(member.client, checkpoint=True)
-            eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
-
         put_some()
-        upgrade()
+        restart_all_as(cluster, CURRENT_SERVER)
+        # Pages that were replayed from the log get checksums when a checkpoint writes them.
+        check(member.client, checkpoint=True)
+        eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
         put_some()
-        restart_as(cluster, member, released)
-        put_some()  # the release does not update the checksums of these pages
-        upgrade()
         found = {pair.key for pair in member.client.prefix(b"key ").kvs}
-        assert len(found) == next(numbers) == 3 * PUTS
+        assert len(found) == next(numbers) == 2 * PUTS
         assert b"damaged" not in member.log()
         assert not kept(member)

@@ -9,7 +9,6 @@ import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
 from harness.etcd_client import RpcFailed
-from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from tests.kit.clients.sql_client import SqlClient
 
@@ -60,22 +59,3 @@ def test_a_transaction_larger_than_an_entry_is_atomic() -> None:
         leader.start()
         cluster.wait_same_revision()
         assert {tuple(client_of(leader).query("app", KINDS))} == found
-
-
-def test_a_large_transaction_is_refused_while_a_released_member_cannot_read_it() -> None:
-    released = released_server()
-    with Cluster() as cluster:
-        older = cluster.members[2]
-        runs_as(cluster, older, released)
-        cluster.start()
-        sql = filled(cluster.members[0], 600)
-        copy = "CREATE TABLE copy AS SELECT * FROM doc"
-        refused = sql.execute("app", copy).error
-        assert refused.name == "SQLITE_TOOBIG", refused
-        restart_as(cluster, older, CURRENT_SERVER)
-        cluster.wait_voters()
-        eventually(lambda: not sql.execute("app", copy).HasField("error"), "all can read it")
-        cluster.wait_same_revision()
-        for member in cluster.members:
-            assert client_of(member).query("app", "SELECT count(*) FROM copy") == [600]
-            assert b"Traceback" not in member.log()

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import PeerUnreachable, RequestTimeout
-from dqlite_py.peers.contract import VersionRange
 from dqlite_py.raft import MessageKind
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.members import leader_priority
@@ -21,12 +20,9 @@ from tests.kit.simulation.scenarios import get, isolate, leader_of, put, run_sce
 
 PROBATION_S = 3.0
 HANDOFF_S = 3 * PROBATION_S  # enough for a start, the probation and the transfer
-RELEASED = -1  # in place of a priority: the member runs a release without priorities
 
 
 def with_priority(settings: ReplicaSettings, priority: int) -> ReplicaSettings:
-    if priority == RELEASED:
-        return replace(settings, peer_versions=VersionRange(2, 2))
     limits = replace(settings.limits, leader_priority=priority, min_leader_probation_s=PROBATION_S)
     return replace(settings, limits=limits)
 
@@ -81,7 +77,7 @@ def test_leadership_moves_directly_to_the_highest_priority(tmp_path: Path) -> No
     run_with(tmp_path, (0, 1, 2), scene)
 
 
-@pytest.mark.parametrize("priorities", [(1, 1, 1), (0, 0, 0), (0, RELEASED, RELEASED), (2, 2, 1)])
+@pytest.mark.parametrize("priorities", [(1, 1, 1), (0, 0, 0), (2, 2, 1)])
 def test_nothing_is_polled_unless_a_server_has_a_higher_priority(tmp_path: Path, priorities: tuple[int, ...]) -> None:
     async def scene(cluster: SimCluster) -> None:
         polls: list[bytes] = []
@@ -231,7 +227,7 @@ def test_a_manual_transfer_fails_unless_the_new_leader_confirms_the_hold(tmp_pat
     run_with(tmp_path, (1, 0, 1), scene)
 
 
-@pytest.mark.parametrize(("priorities", "successor"), [((1, 0, 1), 2), ((1, 1, 0), 1), ((1, 0, RELEASED), 2)])
+@pytest.mark.parametrize(("priorities", "successor"), [((1, 0, 1), 2), ((1, 1, 0), 1)])
 def test_a_stopping_leader_chooses_the_successor_by_priority(
     tmp_path: Path, priorities: tuple[int, ...], successor: int
 ) -> None:

@@ -14,7 +14,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, StampState
 from harness import released
-from harness.released import FIRST, SECOND
+from harness.released import FIRST, SECOND, THIRD
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import leader_of, put_many, run_scenario, settle_follower
@@ -36,7 +36,9 @@ def test_every_value_of_the_new_fields_is_stored(value: int) -> None:
     assert catalogs.decode(catalogs.encode(catalog)) == catalog
 
 
-@pytest.mark.parametrize(("commit", "package"), [(FIRST, "dqlite_py.node"), (SECOND, "dqlite_py.replica")])
+@pytest.mark.parametrize(
+    ("commit", "package"), [(FIRST, "dqlite_py.node"), (SECOND, "dqlite_py.replica"), (THIRD, "dqlite_py.replica.core")]
+)
 def test_a_release_reads_the_catalogue_and_preserves_the_lineage(commit: str, package: str) -> None:
     source = released.source(commit)
     command = [sys.executable, "-c", REMOVE_MEMBER_2.format(package=package), str(source)]

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dqlite_py.errors import Fatal
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.raft import EntryKind
-from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs.frames import has_deltas
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
-from tests.kit.simulation.join import JoiningReplica, join
 from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
@@ -28,8 +24,6 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
 )
 from tests.replica.test_replica_repair import damage, wait_until_repaired
-
-WAITING = replace(SMALL_LIMITS, downgrade_window_s=60.0)
 
 
 def deltas_in(member: SimReplica, first: int = 0) -> list[int]:
@@ -43,34 +37,9 @@ def deltas_in(member: SimReplica, first: int = 0) -> list[int]:
     return found
 
 
-async def with_deltas(cluster: SimCluster) -> SimReplica:
-    """Return the leader once it logs deltas."""
-    await cluster.wait_for(lambda: leader_of(cluster).parts.leadership.can_log_deltas(), "deltas")
-    return leader_of(cluster)
-
-
-class OlderAtFirst(SimReplica):
-    """A member whose release does not support deltas until its first restart."""
-
-    def settings(self) -> ReplicaSettings:
-        versions = VersionRange(2, 4) if self.lives == 1 else SUPPORTED_VERSIONS
-        return replace(super().settings(), peer_versions=versions)
-
-
-class OlderJoiner(OlderAtFirst, JoiningReplica):
-    """A joining member whose release does not support deltas until its first restart."""
-
-
-class MixedCluster(SimCluster):
-    """A cluster whose second member starts with a release that does not support deltas."""
-
-    def make_member(self, number: int) -> SimReplica:
-        return OlderAtFirst(self, number) if number == 2 else SimReplica(self, number)
-
-
 def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "k", 40, 100)
         follower = others_than(cluster, leader)[0]
         await settle_follower(cluster, follower)
@@ -82,57 +51,10 @@ def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> Non
     run_scenario(tmp_path, scene)
 
 
-def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_ends(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        older = cluster.members[1]
-        leader = leader_of(cluster)
-        await put_many(leader, "a", 10)
-        assert not deltas_in(leader)
-        await older.crash()
-        await older.start()
-        await cluster.wait_for(
-            lambda: all(m.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest for m in cluster.members),
-            "the upgrade",
-        )
-        leader = leader_of(cluster)
-        await put_many(leader, "b", 10)
-        assert not deltas_in(leader)
-        await cluster.wait_for(leader.parts.leadership.can_log_deltas, "the time is over", 100.0)
-        await put_many(leader, "c", 10)
-        assert deltas_in(leader)
-        await assert_identical(cluster)
-
-    run_scenario(tmp_path, scene, limits=WAITING, kind=MixedCluster)
-
-
-def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
-        await put_many(leader, "a", 10)
-        assert deltas_in(leader)
-        joiner = await join(cluster, leader, OlderJoiner)
-        await put_many(leader, "b", 10)
-        await settle_follower(cluster, joiner)
-        assert joiner.snapshots_received
-        assert not deltas_in(joiner)
-        assert await get(joiner, b"b9", serializable=True)
-        assert joiner.replica.common_protocol_version() == 4
-        await joiner.crash()
-        await joiner.start()
-        await cluster.wait_for(
-            lambda: leader.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest, "the upgrade"
-        )
-        await put_many(leader, "c", 10)
-        await settle_follower(cluster, joiner)
-        assert not deltas_in(joiner)  # the upgrade may still be rolled back
-
-    run_scenario(tmp_path, scene, size=1)
-
-
 @pytest.mark.parametrize("cut", range(1, 12, 2))
 def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 20)
         await leader.replica.checkpoint()
         await put_many(leader, "b", 20, 300)
@@ -161,7 +83,7 @@ def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cu
 
 def test_a_follower_with_a_damaged_base_page_repairs_its_file(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "k", 60, 900)
         await cluster.settle()
         for member in cluster.members:

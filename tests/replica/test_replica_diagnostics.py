@@ -62,6 +62,7 @@ def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
         leader_id=leader_id,
         latest=SimpleNamespace(catalog=Catalog(1, members)),
         connected_peers=lambda: frozenset((2,)),
+        too_old_peers=frozenset,
         inbound_members=lambda: frozenset(inbound),
     )
     wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
@@ -73,8 +74,7 @@ def test_a_member_knows_the_versions_of_its_peers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster).replica
         ids = {member.id for member in leader.members()}
-        await cluster.wait_for(lambda: not leader.members_older_than(SUPPORTED_VERSIONS.highest), "all are heard")
-        assert {one.id for one in leader.members_older_than(SUPPORTED_VERSIONS.highest + 1)} == ids - {leader.member_id}
+        await cluster.wait_for(lambda: all(leader.sqlite_versions().values()), "all are heard")
         versions = leader.sqlite_versions()
         assert versions.keys() == ids
         assert len(set(versions.values())) == 1

@@ -29,9 +29,7 @@ from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
 KIB = 1 << 10
 _LITTLE_MEMORY = replace(SMALL_LIMITS, wal_hard_limit_bytes=256 * KIB, wal_soft_limit_bytes=64 * KIB)
-_IN_PARTS = replace(
-    SMALL_LIMITS, multi_part_threshold_bytes=6 * KIB, max_part_frames_bytes=4 * KIB, downgrade_window_s=0.0
-)
+_IN_PARTS = replace(SMALL_LIMITS, multi_part_threshold_bytes=6 * KIB, max_part_frames_bytes=4 * KIB)
 
 
 async def _sql(member: SimReplica, text: str) -> None:
@@ -243,7 +241,6 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
             if found == "pwrite" and ".sums" in path:  # the database file has its new pages
                 disk.cut_power_at = disk.changes
 
-        await cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
         await put_many(member, "k", 40)
         for value in (b"1", b"2"):  # the second one creates the undo file
             await member.replica.checkpoint()
@@ -262,9 +259,7 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
         assert await get(member, b"k7") == b"4"
         _assert_all_run(cluster)
 
-    limits = replace(
-        SMALL_LIMITS, downgrade_window_s=0.0, checkpoint_interval_entries=1000, wal_soft_limit_bytes=1 << 20
-    )
+    limits = replace(SMALL_LIMITS, checkpoint_interval_entries=1000, wal_soft_limit_bytes=1 << 20)
     run_scenario(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
 
 

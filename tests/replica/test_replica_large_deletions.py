@@ -11,12 +11,10 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import NoSpace, OutcomeUnknown, RequestRefused, RequestTooLarge
+from dqlite_py.errors import NoSpace, OutcomeUnknown, RequestRefused
 from dqlite_py.kv import compaction, compactor, count_cache, leases, store
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.peers.contract import VersionRange
-from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.watch import history
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.fakes.single_etcd import op_delete, op_put
@@ -302,24 +300,3 @@ def test_a_large_deletion_succeeds_while_a_member_is_down_since_before_the_leade
         await assert_identical(cluster)
 
     play(tmp_path, scene)
-
-
-class ReplicaWithoutParts(ServingReplica):
-    def settings(self) -> ReplicaSettings:
-        return replace(super().settings(), peer_versions=VersionRange(2, 3))
-
-
-class ClusterWithoutParts(SimCluster):
-    def make_member(self, number: int) -> SimReplica:
-        return (ReplicaWithoutParts if number == 2 else ServingReplica)(self, number)
-
-
-def test_a_large_deletion_is_refused_while_a_member_cannot_read_parts(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = await fill(cluster, ttl_s=5)
-        assert isinstance(await outcome_of(delete(leader)), RequestTooLarge)
-        await asyncio.sleep(15.0)
-        assert await count(leader) == 0
-        assert not parts_in(leader)
-
-    play(tmp_path, scene, kind=ClusterWithoutParts)

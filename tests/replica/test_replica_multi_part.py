@@ -12,9 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import NotLeader, RequestTooLarge
-from dqlite_py.peers.contract import VersionRange
 from dqlite_py.raft import ConfChangeV2, Message, ProposalDropped
-from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from dqlite_py.replica.storage.database_set import write_file_durably
@@ -459,39 +457,3 @@ def test_a_transaction_beyond_the_size_limit_is_refused(tmp_path: Path) -> None:
 
     limits = replace(LIMITS, max_entry_frames_bytes=64 * KIB, max_transaction_frames_bytes=200 * KIB)
     play(tmp_path, scene, limits=limits)
-
-
-class ReleasedReplica(SimReplica):
-    """A member whose release may not support multi-part transactions."""
-
-    def settings(self) -> ReplicaSettings:
-        older = self.number == 2 and self.lives == 1
-        versions = VersionRange(2, 2) if older else VersionRange(2, 4)
-        return replace(super().settings(), peer_versions=versions)
-
-
-class MixedCluster(SimCluster):
-    """A cluster whose second member is upgraded by its first restart."""
-
-    def make_member(self, number: int) -> SimReplica:
-        return ReleasedReplica(self, number)
-
-
-def test_nothing_is_written_in_parts_before_all_members_can_read_it(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = await create_database(cluster)
-        with pytest.raises(RequestTooLarge):
-            await write(leader, "app", FILL)
-        assert not parts_in(leader)
-        await cluster.members[1].crash()
-        await cluster.members[1].start()
-        await cluster.wait_for(
-            lambda: all(m.replica.common_protocol_version() == 4 for m in cluster.members), "the upgrade"
-        )
-        await asyncio.sleep(1)
-        await write(leader_of(cluster), "app", FILL)
-        assert parts_in(leader_of(cluster))
-        await assert_identical(cluster)
-
-    limits = replace(LIMITS, max_entry_frames_bytes=32 * KIB, multi_part_threshold_bytes=32 * KIB)
-    play(tmp_path, scene, limits=limits, kind=MixedCluster)

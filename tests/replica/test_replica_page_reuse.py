@@ -33,8 +33,7 @@ def _sent_to(cluster: SimCluster, number: int) -> int:
     return sum(m.parts.transport.counters.peers[number].bytes_sent for m in cluster.members)
 
 
-@pytest.mark.parametrize("knows", [True, False], ids=["knows the call", "an earlier version"])
-def test_a_member_that_was_down_for_long_receives_only_changed_pages(tmp_path: Path, knows: bool) -> None:
+def test_a_member_that_was_down_for_long_receives_only_changed_pages(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]
@@ -45,14 +44,12 @@ def test_a_member_that_was_down_for_long_receives_only_changed_pages(tmp_path: P
             await put_many(leader, "new", 25)
             await leader.replica.checkpoint()
         await away.start()
-        if not knows:
-            del away.parts.router._handlers[page_reuse.PAGE_DIGESTS_CALL]
         before_bytes = _sent_to(cluster, away.number)
         await cluster.wait_for(lambda: away.snapshots_received, "a snapshot")
         sent_bytes = _sent_to(cluster, away.number) - before_bytes
         primary = leader.parts.databases.primary
         assert primary is not None
-        assert (sent_bytes < primary.db.size_bytes / 2) is knows
+        assert sent_bytes < primary.db.size_bytes / 2
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene)

@@ -77,8 +77,6 @@ class PipelineHarness:
             around,
             owner=SimpleNamespace(
                 roll_back_speculation=lambda _: None,
-                max_transaction_bytes=lambda: LIMITS.max_entry_frames_bytes,
-                can_log_deltas=lambda: False,
             ),
             ledger=SpaceLedger(lambda _: None, around.now_s),
         )

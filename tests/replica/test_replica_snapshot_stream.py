@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
@@ -53,7 +52,7 @@ HEAD = SnapshotHeader(
 
 def stream() -> list[tuple[str, bytes]]:
     """Return the calls of one snapshot, in order."""
-    calls = [("serve_begin", encode_header(HEAD, with_metadata=True))]
+    calls = [("serve_begin", encode_header(HEAD))]
     for number, image in enumerate(IMAGES.values()):
         for at in range(0, len(image), CHUNK_BYTES):
             chunk = SnapshotChunk(70, 4, number, at, image[at : at + CHUNK_BYTES])
@@ -95,12 +94,6 @@ def test_an_intact_stream_is_received_unchanged() -> None:
     assert usable
     assert {name: files[f"/d/db/2/{name}.sqlite"] for name in IMAGES} == IMAGES
     assert all(b"note" in files[f"/d/db/2/{name}.sums"] for name in IMAGES)
-
-
-def test_older_releases_get_a_header_without_metadata() -> None:
-    head = decode_header(encode_header(HEAD, with_metadata=False))
-    assert [file.metadata for file in head.files] == [b""] * len(IMAGES)
-    assert [replace(file, metadata=b"note") for file in head.files] == list(HEAD.files)
 
 
 @pytest.mark.parametrize("damaged", range(len(stream())))

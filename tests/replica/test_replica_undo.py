@@ -18,7 +18,7 @@ from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
 from tests.replica.test_replica_databases import create_database, rows, write
-from tests.replica.test_replica_deltas import deltas_in, with_deltas
+from tests.replica.test_replica_deltas import deltas_in
 from tests.replica.test_replica_repair import damage
 
 # Checkpoints run only when a test requests them.
@@ -49,14 +49,13 @@ async def is_whole(cluster: SimCluster) -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_restored_pages_keep_their_checksums_after_a_second_power_cut(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 60)
         await leader.replica.checkpoint()
         await put_many(leader, "b", 20, 300)
         await cut_power(leader, lambda _, path: ".base" in path)
         await leader.start()
         await cluster.wait_for(lambda: cluster.leader, "a leader")
-        await with_deltas(cluster)
         await put_many(leader, "a", 30, 300)
         torn = False
 
@@ -75,7 +74,7 @@ def test_restored_pages_keep_their_checksums_after_a_second_power_cut(tmp_path: 
 @pytest.mark.parametrize("cut", range(1, 12, 3))
 def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 20)
         await leader.replica.checkpoint()
         await put_many(leader, "a", 20, 300)
@@ -108,7 +107,7 @@ def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(tmp
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
 def test_a_disk_error_while_restoring_undo_pages_names_the_file(tmp_path: Path, operation: str) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 60)
         await leader.replica.checkpoint()
         await put_many(leader, "b", 20, 300)
@@ -131,7 +130,7 @@ def test_a_disk_error_while_restoring_undo_pages_names_the_file(tmp_path: Path, 
 
 def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 60)
         await leader.replica.checkpoint()
         await put_many(leader, "b", 20, 300)
@@ -157,7 +156,7 @@ def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> No
 
 def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await with_deltas(cluster)
+        leader = leader_of(cluster)
         await put_many(leader, "a", 60)
         await leader.replica.checkpoint()
         await put_many(leader, "b", 20, 300)
@@ -185,14 +184,12 @@ def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(tmp_pa
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, 'first')")
-        await with_deltas(cluster)
         await leader.replica.checkpoint()
         await write(leader, "app", "UPDATE t SET b = 'second'")
         assert len(deltas_in(leader)) > 0
         if is_cured:
-            leadership = leader.parts.leadership
-            leadership._env = replace(leadership._env, limits=replace(PATIENT, use_page_deltas=False))
-            leadership.update_format_gates()
+            for slot in leader.parts.leadership._slots.values():
+                slot.pipeline._limits = replace(PATIENT, use_page_deltas=False)
             await write(leader, "app", "UPDATE t SET b = 'third'")
         await leader.crash()
         damage(leader, "app")

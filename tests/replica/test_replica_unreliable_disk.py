@@ -23,7 +23,6 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
 )
 from tests.replica import test_replica_multi_part as parts
-from tests.replica.test_replica_deltas import with_deltas
 from tests.replica.test_replica_staged_damage import leave_one_behind
 from tests.replica.test_replica_undo import PATIENT, cut_power
 
@@ -96,7 +95,7 @@ def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(tm
 
 def test_a_start_on_a_full_disk_keeps_the_checksums(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        member = await with_deltas(cluster)
+        member = leader_of(cluster)
         await put_many(member, "a", 60)
         await member.replica.checkpoint()
         await put_many(member, "b", 20, 300)

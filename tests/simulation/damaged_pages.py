@@ -272,7 +272,6 @@ def run(seed: int, folder: Path) -> Counter[str]:
         catch_up_entries=0,
         catch_up_bytes=0,
         scrub_pause_s=1e6,  # so that requests find the damage before the scrubber
-        downgrade_window_s=0.0,
     )
     did: Counter[str] = Counter()
 

@@ -198,7 +198,6 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
         multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
         max_part_frames_bytes=4 * KIB,
         page_size=rng.choice((512, 1024, 4096)),
-        downgrade_window_s=0.0,
     )
 
     async def main() -> Counter[str]:

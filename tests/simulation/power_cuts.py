@@ -101,8 +101,6 @@ class PowerCuts:
         await self._cluster.wait_for(lambda: member.stopped_by or self._cluster.leader, "a leader on the data as it is")
         if member.stopped_by is not None:
             raise UnexpectedStop(member.healed_without_need) from member.stopped_by
-        if self._rng.random() < 0.8:
-            await self._cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
 
     async def _change(self) -> None:
         """Put a few keys and change a few rows, most of which already exist."""
@@ -200,7 +198,6 @@ def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter
         catch_up_entries=rng.choice((0, 20)),
         multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
         page_size=rng.choice((512, 1024, 4096)),
-        downgrade_window_s=0.0,
     )
 
     async def main() -> Counter[str]:

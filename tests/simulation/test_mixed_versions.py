@@ -1,4 +1,4 @@
-"""Members of several versions in one cluster, on virtual time."""
+"""Members of this and of a future version of the peer protocol in one cluster, on virtual time."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.loop import run_virtual
 
-RELEASED = VersionRange(2, 2)
-NEWEST = SUPPORTED_VERSIONS.highest
+RELEASED = SUPPORTED_VERSIONS
+OLDEST = RELEASED.highest
+NEXT = VersionRange(OLDEST, OLDEST + 1)
+NEWEST = NEXT.highest
 SEEDS = range(3)
 ROUNDS = 12
 
@@ -36,19 +38,17 @@ class VersionedReplica(SimReplica):
         return f"{self.name}-{self.moves}:2380" if self.moves else f"{self.name}:2380"
 
     def settings(self) -> ReplicaSettings:
-        is_new = self.versions == SUPPORTED_VERSIONS
+        is_new = self.versions == NEXT
         return replace(
             super().settings(),
-            product_version="2.0" if is_new else "",
+            product_version="2.0" if is_new else "1.0",
             listen_addresses=(self.address,),
             peer_urls=(f"http://{self.address}",),
             peer_versions=self.versions,
         )
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        # The released version never publishes its address.
-        publishing = [self._publish()] if self.versions == SUPPORTED_VERSIONS else []
-        return [*super().services(), *publishing]
+        return [*super().services(), self._publish()]
 
     async def _publish(self) -> None:
         while True:
@@ -102,16 +102,16 @@ def test_the_common_protocol_version_rises_when_the_last_member_is_upgraded(seed
         first, second, third = cluster.members
         for number, member in enumerate(cluster.members):
             await cluster.put(f"before {number}")
-            assert {m.replica.common_protocol_version() for m in cluster.members} == {2}
-            await cluster.exchange(member, SUPPORTED_VERSIONS)
+            assert {m.replica.common_protocol_version() for m in cluster.members} == {OLDEST}
+            await cluster.exchange(member, NEXT)
         await cluster.put("after")
         await cluster.wait_for(
             lambda: all(m.replica.common_protocol_version() == NEWEST for m in cluster.members), "the newest version"
         )
         assert first.replica.member_versions() == {1: "2.0", 2: "2.0", 3: "2.0"}
         await cluster.exchange(third, RELEASED)
-        await cluster.wait_for(lambda: second.replica.common_protocol_version() == 2, "version 2 again")
-        assert second.replica.member_versions() == {1: "2.0", 2: "2.0"}
+        await cluster.wait_for(lambda: second.replica.common_protocol_version() == OLDEST, "the older version again")
+        assert second.replica.member_versions() == {1: "2.0", 2: "2.0", 3: "1.0"}
         await cluster.put("taken back")
 
     in_cluster(seed, tmp_path, main)
@@ -121,13 +121,13 @@ def test_a_member_that_never_connected_counts_as_of_the_oldest_version(tmp_path:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         for member in cluster.members:
-            await cluster.exchange(member, SUPPORTED_VERSIONS)
+            await cluster.exchange(member, NEXT)
         await cluster.wait_for(lambda: second.replica.common_protocol_version() == NEWEST, "the newest version")
         await third.crash()
-        await cluster.exchange(first, SUPPORTED_VERSIONS)
+        await cluster.exchange(first, NEXT)
         await cluster.put("without the third")
         await asyncio.sleep(5)
-        assert (first.replica.common_protocol_version(), second.replica.common_protocol_version()) == (2, NEWEST)
+        assert (first.replica.common_protocol_version(), second.replica.common_protocol_version()) == (OLDEST, NEWEST)
         assert first.replica.member_versions() == {1: "2.0", 2: "2.0"}
 
     in_cluster(1, tmp_path, main)
@@ -135,17 +135,17 @@ def test_a_member_that_never_connected_counts_as_of_the_oldest_version(tmp_path:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_members_that_move_and_change_versions_at_random_stay_one_cluster(seed: int, tmp_path: Path) -> None:
-    """One member is down at a time. A member of the released version cannot move."""
+    """One member is down at a time."""
 
     async def main(cluster: MixedCluster) -> None:
         rng = random.Random(seed)
         for number in range(ROUNDS):
             member = rng.choice(cluster.members)
-            versions = rng.choice((RELEASED, SUPPORTED_VERSIONS, SUPPORTED_VERSIONS))
+            versions = rng.choice((RELEASED, NEXT, NEXT))
             await asyncio.sleep(1)
             # A member that lacks the others' new addresses cannot find them if it moves too.
             knows_all = len({one.replica.applied_index for one in cluster.members}) == 1
-            if versions == SUPPORTED_VERSIONS and knows_all:
+            if knows_all:
                 member.moves += rng.randrange(2)
             await cluster.exchange(member, versions)
             await cluster.put(f"round {number}")
@@ -153,11 +153,6 @@ def test_members_that_move_and_change_versions_at_random_stay_one_cluster(seed: 
                 lambda member=member: cluster.listed()[member.number] == f"http://{member.address}",
                 f"round {number}: {member.name} is listed at {member.address}",
             )
-        # A lagging member of the released version cannot respond to a leader that has moved. If
-        # both other members have moved, it must be upgraded first.
-        for member in cluster.members:
-            if member.versions == RELEASED:
-                await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.settle()
 
     in_cluster(seed, tmp_path, main)
@@ -167,7 +162,7 @@ def test_members_that_move_and_change_versions_at_random_stay_one_cluster(seed: 
 def test_members_that_moved_find_each_other_through_one_that_stayed(seed: int, tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         for member in cluster.members:
-            await cluster.exchange(member, SUPPORTED_VERSIONS)
+            await cluster.exchange(member, NEXT)
         await cluster.put("all are there")
         await asyncio.sleep(2)
         _, second, third = cluster.members
@@ -185,37 +180,15 @@ def test_members_that_moved_find_each_other_through_one_that_stayed(seed: int, t
     in_cluster(seed, tmp_path, main)
 
 
-def test_a_lagging_released_member_gets_a_leader_that_it_can_reach(tmp_path: Path) -> None:
+def test_a_member_removed_while_down_learns_of_it_from_a_peer_of_another_version(tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
-        first, second, third = cluster.members
-        for member in (first, third):
-            await cluster.exchange(member, SUPPORTED_VERSIONS)
-        await cluster.put("all are there")
-        await second.crash()
-        third.moves += 1
-        await cluster.exchange(third, SUPPORTED_VERSIONS)
-        await cluster.put("behind")
-        await cluster.wait_for(lambda: cluster.listed()[3] == f"http://{third.address}", "listed")
-        await first.replica.transfer_leadership(third.number)
-        await second.start()
-        await cluster.wait_for(lambda: second.replica.applied_index == third.replica.applied_index, "caught up")
-
-    in_cluster(1, tmp_path, main)
-
-
-def test_a_member_removed_while_down_learns_of_it_from_an_upgraded_peer(tmp_path: Path) -> None:
-    async def main(cluster: MixedCluster) -> None:
-        first, second, third = cluster.members
-        await cluster.exchange(third, SUPPORTED_VERSIONS)
+        third = cluster.members[2]
+        await cluster.exchange(third, NEXT)
         await cluster.put("all are there")
         await third.crash()
         leader: Any = await cluster.wait_for(lambda: cluster.leader, "a leader")
         await leader.replica.remove_member(third.number)
         await third.start()
-        await asyncio.sleep(10)
-        assert not third.is_removed, "members of the released version can not say it"
-        await cluster.exchange(first, SUPPORTED_VERSIONS)
-        await cluster.exchange(second, SUPPORTED_VERSIONS)
         async with asyncio.timeout(5):
             await third.replica.wait_removed()
 

@@ -11,7 +11,6 @@ import apsw
 import pytest
 
 import dqlite_py
-from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, eventually, run
 from tests.kit.clients.scraping import page
@@ -122,7 +121,7 @@ def test_a_released_member_is_reported_until_the_installation_is_complete():
         for member in cluster.members:
             member.command.append(f"--sql-extension={vec_path()}")
         current_command = old.command
-        runs_as(cluster, old, released_server(released.COMMITS[-1]))
+        runs_as(cluster, old, released_server())
         cluster.start()
         cluster.move_leader_to(first)
         url = f"dqlite://{','.join(cluster.endpoints)}/a?create=true"

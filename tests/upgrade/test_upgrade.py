@@ -1,4 +1,4 @@
-"""Members of each release and of the current version form one cluster and share their data."""
+"""Members of the previous release and of the current version form one cluster and share their data."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
-from harness.processes import Cluster, ServerProcess, WaitTimeout, eventually
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options, Product
-from harness.released import COMMITS, FIRST, SECOND
 from tests.backup.test_disasters import run_repeatedly
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import UserClient, enable_auth_with_users
@@ -57,30 +56,6 @@ def read_everything(member: ServerProcess) -> None:
         assert users.call(rpc.AuthUserListRequest()).users == ["alice", "root"]
 
 
-def assert_unsupported_settings_fail(asked: ServerProcess) -> None:
-    """Assert that connection settings that an older leader would ignore raise an error."""
-    url = f"dqlite://{asked.address.client}/keys?create=true"
-    with closing(dqlite_py.connect(url, autocommit=True)) as connection:
-        run = connection.execute
-        run("CREATE TABLE p(id INTEGER PRIMARY KEY)")
-        run("INSERT INTO p VALUES (1)")
-        for switch in ("foreign_keys=OFF", "recursive_triggers=ON"):
-            run(f"PRAGMA {switch}")
-            with pytest.raises(dqlite_py.OperationalError, match=rf"older version.*{switch}"):
-                run("CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)")
-            run("PRAGMA foreign_keys=ON")
-        run("PRAGMA recursive_triggers=OFF")
-        run("CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)")
-        run("INSERT INTO c VALUES (1)")
-        with pytest.raises(dqlite_py.OperationalError, match="last_insert_rowid"):
-            run("INSERT INTO p VALUES (last_insert_rowid() + 1)")
-        run("PRAGMA foreign_keys=OFF")
-        for statement in ("DELETE FROM p", "BEGIN IMMEDIATE"):
-            with pytest.raises(dqlite_py.OperationalError, match=r"older version.*keys=OFF"):
-                run(statement)
-        assert run("SELECT p FROM c").fetchall() == [(1,)]
-
-
 def insert(connection: dqlite_py.Connection, number: int) -> int:
     """Commit one row in an interactive transaction, which survives a change of leader."""
     connection.execute("INSERT INTO numbers VALUES (?, randomblob(100))", (number,))
@@ -88,16 +63,14 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
     return number
 
 
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(commit: str) -> None:
-    released = released_server(commit)
+def test_a_rolling_upgrade_and_one_downgrade_lose_no_write() -> None:
+    released = released_server()
     upgrade_while_writing(released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)])
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write(commit: str) -> None:
-    released = released_server(commit)
+def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write() -> None:
+    released = released_server()
     products = (CURRENT_SERVER, released, CURRENT_SERVER)
     upgrade_while_writing(released, [(number, to) for to in products for number in range(3)])
 
@@ -138,10 +111,9 @@ def wait_for_writes(writers: Writers, inserted: Sequence[int]) -> None:
     eventually(lambda: len(inserted) > before + 1, "SQL writes", CHANGE_OF_LEADER_S)
 
 
-@pytest.mark.parametrize("commit", COMMITS)
 @pytest.mark.parametrize("joiner_is_new", [True, False])
-def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: bool, commit: str) -> None:
-    released = released_server(commit)
+def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: bool) -> None:
+    released = released_server()
     others, joining = (released, CURRENT_SERVER) if joiner_is_new else (CURRENT_SERVER, released)
     with Cluster(others, options=QUICK) as cluster:
         runs_as(cluster, cluster.members[2], joining)
@@ -151,45 +123,6 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: boo
             member.start()
         cluster.wait_voters()
         cluster.members[2].client.put(b"k", b"from the joiner")
-        if joiner_is_new and commit == FIRST:
-            assert_unsupported_settings_fail(cluster.members[2])
         for member in cluster.members:
             read_everything(member)
         assert_same_hash(cluster)
-
-
-def logs_deltas(member: ServerProcess) -> bool:
-    """Put a key, and return whether the log has a delta entry, which older servers refuse."""
-    member.client.put(b"changed", b"3")
-    entry = b"\x01\x03" + bytes(7)  # see ``replica.entries``
-    return any(entry in file.read_bytes() for file in member.address.data_dir.glob("raft/*.seg"))
-
-
-def test_an_older_version_refuses_a_log_with_deltas_and_leaves_it_intact() -> None:
-    released = released_server(FIRST)
-    with Cluster(released, size=1, options=QUICK) as cluster:
-        (member,) = cluster.start().members
-        assert not logs_deltas(member)
-        cluster.options = Options(extra=(*QUICK.extra, "--downgrade-window=0s"))
-        restart_as(cluster, member, CURRENT_SERVER)
-        eventually(lambda: logs_deltas(member), "deltas")
-        cluster.options = QUICK
-        with pytest.raises(WaitTimeout, match=r"ended with 1 before[^$]*NewerFormat"):
-            restart_as(cluster, member, released)
-        runs_as(cluster, member, CURRENT_SERVER)
-        member.start()
-        assert member.client.get(b"changed") == b"3"
-
-
-def test_the_second_release_reads_the_deltas_that_todays_server_logs() -> None:
-    released = released_server(SECOND)
-    with Cluster(released, size=1, options=QUICK) as cluster:
-        (member,) = cluster.start().members
-        eventually(lambda: logs_deltas(member), "deltas")
-        restart_as(cluster, member, CURRENT_SERVER)
-        member.client.put(b"changed", b"2")
-        assert logs_deltas(member)
-        member.kill()
-        runs_as(cluster, member, released)
-        member.start()
-        assert member.client.get(b"changed") == b"3"

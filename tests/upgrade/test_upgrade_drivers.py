@@ -15,7 +15,7 @@ import dqlite_py
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
-from harness.released import COMMITS
+from harness.released import COMMITS, OLDER
 from tests.upgrade import driver_program
 
 pytestmark = pytest.mark.process
@@ -43,16 +43,27 @@ def test_a_released_driver_works_with_todays_server(todays_server: ServerProcess
     assert_program_works(released.source(commit), todays_server, f"app-{commit}")
 
 
-@pytest.mark.parametrize("commit", COMMITS)
-def test_todays_driver_works_with_a_released_server(commit: str) -> None:
-    with Cluster(released_server(commit), 1) as cluster:
+def test_todays_driver_works_with_a_released_server() -> None:
+    with Cluster(released_server(), 1) as cluster:
         assert_program_works(REPOSITORY, cluster.start().members[0], "app")
+
+
+@pytest.mark.parametrize("commit", OLDER)
+def test_todays_driver_reports_a_request_that_an_older_server_does_not_support(commit: str) -> None:
+    with Cluster(released_server(commit), 1) as cluster:
+        url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"
+        with closing(dqlite_py.connect(url, autocommit=True)) as connection:
+            connection.execute("CREATE TABLE t(a)")
+            with pytest.raises(dqlite_py.OperationalError, match=r"0\.3\.0"):
+                connection.executescript("BEGIN; INSERT INTO t VALUES (1); UPDATE t SET a = 2; COMMIT")
+            connection.execute("ROLLBACK")
+            assert connection.execute("SELECT a FROM t").fetchall() == []
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", COMMITS)
 def test_both_drivers_work_through_a_follower_of_the_other_version(commit: str) -> None:
-    with Cluster(released_server(commit), 2) as cluster:
+    with Cluster(released_server(), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start()
@@ -73,10 +84,9 @@ def increment_counters(url: str, own: int, count: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
-def test_pipelined_transactions_lose_no_update_in_a_cluster_with_a_released_server(commit: str) -> None:
+def test_pipelined_transactions_lose_no_update_in_a_cluster_with_a_released_server() -> None:
     clients, count = 6, 10
-    with Cluster(released_server(commit), 2) as cluster:
+    with Cluster(released_server(), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start()

@@ -19,7 +19,7 @@ from harness.etcd_client import CHANNEL_OPTIONS
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
 from harness.products import Options, Product
-from harness.released import COMMITS, SECOND
+from harness.released import COMMITS, PREVIOUS, SECOND, THIRD
 from tests.backup.archives import moment_between_writes, wait_archived
 from tests.kit.check import check
 from tests.kit.clients.sql_client import SqlClient
@@ -114,12 +114,11 @@ def kill_and_start(cluster: Cluster, member: ServerProcess, product: Product) ->
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_the_directory_of_a_killed_release_survives_an_upgrade_and_a_downgrade(commit: str) -> None:
-    release = released_server(commit)
-    with Cluster(release, 1) as cluster:
+def test_the_directory_of_a_killed_release_survives_an_upgrade_and_a_rollback_to_the_previous_one(commit: str) -> None:
+    with Cluster(released_server(commit), 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
-        for number, successor in enumerate((CURRENT_SERVER, release)):
+        for number, successor in enumerate((CURRENT_SERVER, released_server(PREVIOUS))):
             write_round(member, f"in-the-files-{number}")
             check(member.client, checkpoint=True)
             write_round(member, f"in-the-log-{number}")
@@ -144,17 +143,18 @@ def test_an_etcd_snapshot_of_a_release_restores_a_cluster(tmp_path: Path, commit
         assert keyspace_of(cluster.start().members[0]) == written
 
 
-def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_snapshots_and_archived_changes_of_a_release_are_restored(tmp_path: Path, commit: str) -> None:
     folder, rewound = tmp_path / "backup", tmp_path / "rewound.zip"
     options = Options(extra=("--snapshot-changes=200ms", f"--snapshot-dir={folder}"))
-    with Cluster(released_server(SECOND), 1, options=options) as cluster:
+    with Cluster(released_server(commit), 1, options=options) as cluster:
         (member,) = cluster.start().members
         endpoints = f"--endpoints={member.address.client}"
         create_shop(member)
         write_round(member, "in-the-snapshot")
         wait_archived(member, folder)
-        snapshot_command(released.source(SECOND), "save", f"--dir={folder}", endpoints)
-        (saved,) = folder.glob("*.zip")
+        snapshot_command(released.source(commit), "save", f"--dir={folder}", endpoints)
+        (saved,) = set(folder.glob("*.zip")) - set(folder.glob("base-*.zip"))
         saved_rows = rows_of(member)
         write_round(member, "archived-by-the-release")
         wait_archived(member, folder)
@@ -179,23 +179,27 @@ def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_p
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
 @pytest.mark.parametrize("written_today", [False, True])
-def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(tmp_path: Path, written_today: bool) -> None:
-    path, release = tmp_path / "saved.zip", released_server(SECOND)
+def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
+    tmp_path: Path, written_today: bool, commit: str
+) -> None:
+    path, release = tmp_path / "saved.zip", released_server(commit)
     writer, reader = (CURRENT_SERVER, release) if written_today else (release, CURRENT_SERVER)
     with Cluster(writer, 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
         write_round(member, "first")
         written = content_of(member)
-        source = REPOSITORY if written_today else released.source(SECOND)
+        source = REPOSITORY if written_today else released.source(commit)
         snapshot_command(source, "save", path, f"--endpoints={member.address.client}")
     with restored(reader, path) as cluster:
         assert content_of(cluster.start().members[0]) == written
 
 
-def test_a_feed_of_the_second_release_resumes_after_the_upgrade() -> None:
-    with Cluster(released_server(SECOND), 1) as cluster:
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_a_feed_of_a_release_resumes_after_the_upgrade(commit: str) -> None:
+    with Cluster(released_server(commit), 1) as cluster:
         (member,) = cluster.start().members
         url = f"dqlite://{member.address.client}/shop?create=true"
         with closing(dqlite_py.connect(url, autocommit=True)) as connection:

@@ -20,7 +20,7 @@ from harness import released
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, ServerProcess, run
-from harness.released import COMMITS, SECOND
+from harness.released import OLDER, SECOND
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import WRITE, UserClient, enable_auth_with_users, grant
 
@@ -57,9 +57,8 @@ def numbered(number: int) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
-    with Cluster(released_server(commit), 2) as cluster:
+def test_a_retry_runs_once_whichever_version_leads() -> None:
+    with Cluster(released_server(), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start().move_leader_to(old)
@@ -84,9 +83,8 @@ def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> None:
-    with Cluster(released_server(commit), 1) as cluster:
+def test_a_downgraded_server_does_not_repeat_an_evicted_request() -> None:
+    with Cluster(released_server(), 1) as cluster:
         (server,) = cluster.start().members
         with connect(server, autocommit=True) as connection, connect(server, autocommit=True) as idle:
             connection.execute("CREATE TABLE t(a)")
@@ -98,7 +96,7 @@ def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> 
                     (database,) = client.call("ListDatabases", pb.ListDatabasesRequest()).databases
                     flood.append(f"{database.version}:{number}{'x' * 300_000}")
                     send(server, flood[-1])
-            restart_as(cluster, server, released_server(commit))
+            restart_as(cluster, server, released_server())
             with pytest.raises(RpcFailed):
                 send(server, flood[0])
             assert send(server, flood[-1]) == 41
@@ -113,7 +111,7 @@ def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", COMMITS)
+@pytest.mark.parametrize("commit", OLDER)
 def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Path) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         (server,) = cluster.start().members
@@ -168,7 +166,11 @@ def test_a_write_only_user_connects_and_gets_no_stored_response_of_another(commi
         with connect(server, "alice:wonder@") as connection:
             assert connection.execute("INSERT INTO t VALUES(1), (2)").rowcount == 2
             connection.commit()
-            connection.executescript("BEGIN;" + "INSERT INTO t VALUES(1);" * 40 + "COMMIT;")
+            if commit:  # the release accepts no batch in a transaction
+                connection.executemany("INSERT INTO t VALUES(?)", [(1,)] * 40)
+                connection.commit()
+            else:
+                connection.executescript("BEGIN;" + "INSERT INTO t VALUES(1);" * 40 + "COMMIT;")
             connection.executescript("INSERT INTO t VALUES(1);" * 40)
         url = f"dqlite://alice:wonder@{server.address.client}/app"
         assert asyncio.run(insert_with_asyncio(url)) == 3

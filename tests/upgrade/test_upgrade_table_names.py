@@ -20,7 +20,7 @@ pytestmark = pytest.mark.process
 
 @pytest.mark.parametrize(
     ("commit", "names"),
-    [("", sorted(BUILT_IN_TABLE_NAMES)), pytest.param(released.COMMITS[-1], ["dbstat"], marks=pytest.mark.long)],
+    [("", sorted(BUILT_IN_TABLE_NAMES)), pytest.param(released.SECOND, ["dbstat"], marks=pytest.mark.long)],
 )
 def test_such_tables_work_with_a_quota_a_feed_and_a_restore(commit: str, names: list[str]) -> None:
     with Cluster(released_server(commit) if commit else CURRENT_SERVER, 1) as cluster:

@@ -18,11 +18,10 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 import dqlite_py
-from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
+from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.pki import Authority
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.recovery import roll_back, save
-from harness.released import FIRST, SECOND
 from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import MOUNTS, requires
 
@@ -167,24 +166,15 @@ def test_a_backlog_is_delivered_while_the_disk_is_full(tmp_path: Path, receiver:
         run(["umount", "--lazy", str(disk)])
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND])
-def test_a_released_leader_delays_the_delivery_or_stops_it_before_a_gap(receiver: Receiver, commit: str) -> None:
-    released = released_server(commit)
-    with Cluster(released, 2) as cluster:
-        old, new = cluster.start().members
-        for member in (old, new):
-            restart_as(cluster, member, CURRENT_SERVER)
-        cluster.move_leader_to(new)
+def test_a_released_leader_continues_the_delivery(receiver: Receiver) -> None:
+    with Cluster(CURRENT_SERVER, 2) as cluster:
+        new, old = cluster.members
+        runs_as(cluster, old, released_server())
+        cluster.start().move_leader_to(new)
         set_up(new, receiver)
-        restart_as(cluster, old, released)
         cluster.move_leader_to(old)
         execute(new, "INSERT INTO t VALUES(2)")
-        wait_for_state(new, "server")
-        assert "upgrade" in command(new, "webhook", "remove", "app").stderr
+        receiver.wait_for("reset", 1, 2)
         cluster.move_leader_to(new)
         execute(new, "INSERT INTO t VALUES(3)")
-        if commit == FIRST:  # it records no changes
-            wait_for_state(new, "stopped")
-            receiver.wait_for("reset", 1)
-        else:
-            receiver.wait_for("reset", 1, 2, 3)
+        receiver.wait_for("reset", 1, 2, 3)

@@ -39,7 +39,6 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
     "Roll back and retry"
 )
 _UNSENT_RESULTS_REASON: Final = "other clients have not yet read their large results"
-_OLDER_LEADER_MESSAGE: Final = "the leader runs an older version, which cannot describe statements. Finish the upgrade"
 _BEGIN_READONLY: Final = sqltext.statement_pattern(r"begin\s+(?:transaction\s+)?readonly(?:\s+transaction)?[\s;]*\Z")
 _ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
 _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER", "DROP"}
@@ -201,12 +200,7 @@ class HranaSession(DriverSession):
                 return [(name, None)] if value is None else ()
         explained = Sql("EXPLAIN")
         explained.text = DESCRIBE_PREFIX + sql.text  # without a second analysis
-        try:
-            result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
-        except HranaError as error:
-            if error.message.startswith('near "COLUMNS"') and "COLUMNS" not in sql.text:
-                raise HranaError("REQUEST_FAILED", _OLDER_LEADER_MESSAGE) from None
-            raise
+        result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
         result.close()
         return result.description or ()
 

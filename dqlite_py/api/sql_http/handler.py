@@ -197,8 +197,7 @@ class SqlHttpHandler:
         await _confirm_leader(context)
         is_atomic = context.options.is_enabled("transaction")
         together = is_atomic and len(strings) > 1
-        # Only the script path detects an older leader, which would ignore qualify_columns.
-        if not (is_script or (together and context.options.is_enabled("qualify_columns"))):
+        if not is_script:
             run = (
                 HttpStatementRunner.run_reads_and_writes_atomically
                 if together

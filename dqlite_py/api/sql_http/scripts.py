@@ -37,7 +37,6 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_BUSY,
     SQLITE_INTERRUPT,
-    SQLITE_MISUSE,
     SQLITE_TOOBIG,
 )
 from dqlite_py.transaction_control import parse_transaction_control
@@ -59,11 +58,6 @@ RESULTS_TOO_LARGE_MESSAGE: Final = (
     f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: select fewer rows"
 )
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
-CANNOT_QUALIFY_MESSAGE: Final = (
-    "the leader runs an older version without qualify_columns: upgrade it, or remove the option"
-)
-# The error with which a leader of an earlier release rejects a batch.
-_UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
 
 
 class StepQueue:
@@ -169,7 +163,6 @@ class HttpScriptRunner:
         self._buffered_bytes = 0
         self._batch_steps = MAX_BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
-        self._sends_batches = True  # an older leader takes one statement at a time
         # The rest of db_timeout, for transactions.
         self._remaining_s = options.db_timeout_ms / 1000 or None
         self._started_s = time.perf_counter()  # when the latest call started
@@ -332,9 +325,10 @@ class HttpScriptRunner:
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
             pb.Statement() if script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
-            for step in islice(steps, self._batch_steps if self._sends_batches else 1)
+            for step in islice(steps, self._batch_steps)
         ]
-        response = await self._send(stream, statements)
+        batch = pb.TransactRequest.Batch(statements=statements)
+        response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
         # The steps after an error are sent again, so batches shrink where errors are frequent.
         is_complete = len(response.results) == len(statements)
         self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if is_complete else 1
@@ -346,25 +340,6 @@ class HttpScriptRunner:
         if not response.open and response.error.code & 0xFF != SQLITE_CONSTRAINT:
             _require_success(response)
         return response.error, response.open
-
-    async def _send(self, stream: bidi_call.InProcessBidiCall, statements: list[pb.Statement]) -> pb.TransactResponse:
-        """Send a batch of statements to the open transaction, and return the response.
-
-        A leader that runs an earlier release does not accept batches. Only the first statement is
-        then run.
-        """
-        if self._sends_batches:
-            batch = pb.TransactRequest.Batch(statements=statements)
-            response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
-            if response.results or response.error.message != _UNKNOWN_REQUEST:
-                return response
-            if self._options.is_enabled("qualify_columns"):
-                raise _Aborted(script_parser.statement_error(CANNOT_QUALIFY_MESSAGE, SQLITE_MISUSE))
-            self._sends_batches = False
-        response = await self._timed_exchange(stream, pb.TransactRequest(execute=statements[0]))
-        if not response.HasField("error"):
-            response.results.append(response.result)
-        return response
 
     async def _timed_exchange(
         self, stream: bidi_call.InProcessBidiCall, request: pb.TransactRequest

@@ -158,8 +158,8 @@ class HttpStatementRunner:
         rolls back the whole batch. The statements before the failed one are then sent again.
 
         One failure makes more failures likely, so later batches ask the leader to continue after
-        errors. A leader that runs an earlier release cannot do that. Later batches are therefore
-        also smaller, which limits the repeated work.
+        errors. They are also smaller, which limits the work that is repeated if an error fails the
+        whole batch.
         """
         if len(statements) == 1:
             await self.write_atomically(statements)

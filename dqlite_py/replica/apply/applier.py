@@ -36,7 +36,7 @@ from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.partial_transactions import read_transaction_part
 from dqlite_py.replica.write.leadership import Leadership
-from dqlite_py.vfs.frames import decode_cost_bytes, has_deltas
+from dqlite_py.vfs.frames import decode_cost_bytes
 
 _REPLAY_READ_BYTES: Final = 1 << 20  # read from the log at a time by ``replay_into``
 
@@ -350,8 +350,6 @@ class EntryApplier:
         self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
         if hosted.is_rolling_back:
             await hosted.wait_for_rollback()
-        if has_deltas(first.frames):
-            self._leadership.deltas_format_gate.is_format_in_use = True
         run = self._collect_run(entries, position, hosted, first)
         needed = [(entry.index, content) for entry, content in run if entry.index > hosted.base_index]
         if hosted.is_sql_open:

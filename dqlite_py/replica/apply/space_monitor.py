@@ -16,7 +16,6 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -71,19 +70,19 @@ class SpaceMonitor:
             return
         self._measure_local()
         if leads:
-            self._poll(self._peers() - self._polling)
+            self._poll(self._transport.connected_peers() - self._polling)
         elif now_s - self._alarms_heard_s > MAX_REPORT_AGE_S:
             self._ledger.set_alarms(frozenset())
 
     def broadcast_alarms(self) -> None:
         """Send the current NOSPACE alarms to the other members at once, if this member is the leader."""
         if self._raft.role is Role.LEADER:
-            self._poll(self._peers())
+            self._poll(self._transport.connected_peers())
 
     async def refresh_reports(self) -> None:
         """Request a new free-space report from every reachable member, and wait for the responses."""
         self._measure_local()
-        await asyncio.gather(*map(self._call, sorted(self._peers())))
+        await asyncio.gather(*map(self._call, sorted(self._transport.connected_peers())))
 
     async def serve_space_report(self, payload: bytes) -> bytes:
         """Serve the leader's poll for free disk space, and return this member's report.
@@ -100,12 +99,7 @@ class SpaceMonitor:
             self._ledger.set_alarms(frozenset(full_members))
         return self._measure_local().encode()
 
-    def _peers(self) -> set[int]:
-        """Return the connected members whose release can report free disk space."""
-        transport, version = self._transport, FeatureVersion.FREE_SPACE
-        return {peer for peer in transport.connected_peers() if transport.peer_supports(peer, version)}
-
-    def _poll(self, member_ids: set[int]) -> None:
+    def _poll(self, member_ids: frozenset[int]) -> None:
         for member_id in sorted(member_ids):
             self._polling.add(member_id)
             self._env.tasks.spawn(self._call(member_id))
@@ -136,7 +130,7 @@ class SpaceMonitor:
         that member would then need a snapshot.
         """
         applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
-        if self._raft.role is Role.LEADER:  # members of older versions do not report
+        if self._raft.role is Role.LEADER:  # a connected member may not have reported yet
             connected = self._transport.connected_peers() - applied.keys()
             applied |= {key: at.match for key, at in self._raft.progress.items() if key in connected}
         floor_bytes = report.floors.sql_bytes

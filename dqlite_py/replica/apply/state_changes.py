@@ -162,14 +162,11 @@ class CatalogChangeApplier:
             context = decode_change_context(change.context)
             request_id = context.request_id
             catalog = apply_member_change(catalog, change, context)
-        if len(catalog.members) > len(self._env.history.latest.catalog.members):
-            self._leadership.stamper.member_added(entry.index)
         learners = set(conf_state.learners) | set(conf_state.learners_next)
         members = tuple(replace(m, is_learner=m.id in learners) for m in catalog.members)
         catalog = replace(catalog, members=members)
         self._env.history.push(entry.index, conf_state=conf_state, catalog=catalog)
         self._peers.members_changed()
-        self._leadership.update_format_gates()
         if request_id:
             self._membership.on_change_applied(request_id)
         if self._env.member_id in catalog.removed_member_ids:

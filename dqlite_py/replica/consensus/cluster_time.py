@@ -10,7 +10,6 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -111,7 +110,7 @@ class ClusterTime:
     def _vote(self) -> ClusterTimeReading:
         now_s, self._own_s = self._read_own_clock()
         self._voted_in = self._history.latest
-        voters = self._voters()
+        voters = [member for member in self._history.latest.catalog.members if not member.is_learner]
         offsets = {voter.id: self._offset_of(voter, now_s) for voter in voters}
         known = [offset for offset in offsets.values() if offset is not None]
         agreed_s = majority_clock_offset_s(known, len(voters))
@@ -155,15 +154,6 @@ class ClusterTime:
                 break
         return now_s, wall_s - now_s
 
-    def _voters(self) -> list[Member]:
-        """Return the voters, except those whose version is known to send no clock readings."""
-        peer_infos = self._transport.peer_infos()
-        older = {
-            peer for peer, peer_info in peer_infos.items() if peer_info.protocol_version < FeatureVersion.WALL_CLOCKS
-        }
-        members = self._history.latest.catalog.members
-        return [member for member in members if not member.is_learner and member.id not in older]
-
     def _offset_of(self, voter: Member, now_s: float) -> ClockOffset | None:
         """Return the offset of a voter's wall clock from the local monotonic clock.
 
@@ -193,8 +183,6 @@ def _describe_disagreement(offsets: Sequence[ClockOffset], own_s: float) -> str:
 
 
 def _describe_missing(voters: Sequence[Member]) -> str:
-    if not voters:
-        return "No voter reports its clock. Upgrade the voters to this version."
     names = ", ".join(_name_of(voter) for voter in voters)
     return (
         f"The clocks of a majority of the voters are needed, but there is no recent reading from "

@@ -9,7 +9,6 @@ from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClusterTimeReading
 from dqlite_py.replica.core import entries as codec
 from dqlite_py.replica.core.catalog import Catalog, CatalogVersion, StampState
-from dqlite_py.replica.core.format_gate import LogFormatGate
 
 
 class CommitStamper:
@@ -19,13 +18,8 @@ class CommitStamper:
     one, because timestamps that were only proposed may be lost. Event loop only.
     """
 
-    def __init__(self, read_time: Callable[[], ClusterTimeReading], window_s: float, start: CatalogVersion) -> None:
-        """Create a stamper that continues from ``start``, the cluster's state at the beginning of the log.
-
-        ``window_s`` is how long timestamps are withheld after an upgrade, so that a downgrade
-        remains possible.
-        """
-        self.format_gate = LogFormatGate(window_s)
+    def __init__(self, read_time: Callable[[], ClusterTimeReading], start: CatalogVersion) -> None:
+        """Create a stamper that continues from ``start``, the cluster's state at the beginning of the log."""
         self._read_time = read_time
         self._steps = 0  # jumps of the cluster time, as of the last reading
         self._committed_steps = 0  # the jumps that a committed stamp reflects
@@ -39,22 +33,6 @@ class CommitStamper:
         state = start.catalog.stamp_state
         self._index = start.index  # the last committed entry that was observed
         self._committed_us = 0 if state is None else state.last_stamp_us
-        self._stamped_index = start.index  # of the last stamped entry, or later
-        covers_members = state is not None and state.all_members_support
-        self._added_index = -1 if covers_members else start.index  # the last addition of a member
-        self.format_gate.is_format_in_use |= state is not None
-
-    @property
-    def all_members_support_stamps(self) -> bool:
-        """Whether all members are known to support log entries with timestamps, even members that are unreachable.
-
-        The proof is that an entry with a timestamp was committed after the last member was added.
-        """
-        return self._stamped_index > self._added_index
-
-    def member_added(self, index: int) -> None:
-        """Record that the entry at ``index`` added a member, whose version is unknown."""
-        self._added_index = index
 
     def observe_committed(self, entries: Sequence[Entry]) -> None:
         """Record the timestamp of the newest entry that has one among these consecutive committed entries."""
@@ -63,8 +41,7 @@ class CommitStamper:
                 break
             stamp = codec.stamp_of(entry.data) if entry.kind is EntryKind.NORMAL else None
             if stamp is not None:
-                self._committed_us, self._stamped_index = _microseconds(stamp.unix_s), entry.index
-                self.format_gate.is_format_in_use = True
+                self._committed_us = _microseconds(stamp.unix_s)
                 if self._steps != self._committed_steps:
                     self._settle_steps(stamp)
                 break
@@ -101,12 +78,11 @@ class CommitStamper:
     def stamp(self, data: bytes) -> bytes:
         """Return the data of a log entry with the current cluster time prepended.
 
-        The data is returned unchanged if it is empty, or if timestamps are not enabled yet because
-        a member might not read them. The caller must append the result to the log, or call
+        Empty data is returned unchanged. The caller must append the result to the log, or call
         ``undo_stamp``.
         """
         self._before = self._proposed_us, self._proposed_steps
-        if not (data and self.format_gate.is_open):
+        if not data:
             return data
         reading = self.read_cluster_time()
         is_stepped = False
@@ -130,8 +106,8 @@ class CommitStamper:
         after the catalog's index. That is harmless, because a member applies all entries up to that
         one before it leads.
         """
-        state = StampState(self._committed_us, self.all_members_support_stamps)
-        return replace(catalog, stamp_state=state if self.format_gate.is_format_in_use else None)
+        state = StampState(self._committed_us, all_members_support=True)
+        return replace(catalog, stamp_state=state if self._committed_us else None)
 
 
 def _microseconds(unix_s: float) -> int:

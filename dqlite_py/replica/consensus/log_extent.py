@@ -1,7 +1,7 @@
 """The peer call that returns the index range of a member's Raft log.
 
 ``--cluster-reset`` sends this call to the other members. Servers and witnesses serve it without a
-leader. Older versions reject it as unknown.
+leader.
 """
 
 from __future__ import annotations

@@ -65,13 +65,9 @@ class SnapshotChunk:
     data: bytes
 
 
-def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
-    """Serialize a snapshot header as the payload of a ``snapshot.begin`` call.
-
-    If ``with_metadata`` is False, each file's ``metadata`` field is omitted, because older releases
-    cannot read it.
-    """
-    files = [astuple(file) if with_metadata else astuple(file)[:-1] for file in header.files]
+def encode_header(header: SnapshotHeader) -> bytes:
+    """Serialize a snapshot header as the payload of a ``snapshot.begin`` call."""
+    files = [astuple(file) for file in header.files]
     return _seal([header.index, header.term, header.conf_state, header.catalog, files])
 
 

@@ -21,11 +21,9 @@ from dqlite_py.errors import (
     DiskFull,
     DqliteError,
     Fatal,
-    PeerFailed,
     SnapshotDamaged,
 )
 from dqlite_py.journal.datadir import STAGING_DIRECTORY
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -308,9 +306,7 @@ class SnapshotSender:
         timeout_s = self._env.limits.snapshot_call_timeout_s
         header = stage.header
         call = self._transport.call
-        with_metadata = self._transport.peer_supports(to, FeatureVersion.SNAPSHOT_METADATA)
-        begin = encode_header(header, with_metadata=with_metadata)
-        response = await call(to, "snapshot.begin", begin, timeout_s)
+        response = await call(to, "snapshot.begin", encode_header(header), timeout_s)
         file_number, offset = decode_int_pair(response)
         while file_number < len(header.files):
             size_bytes = header.files[file_number].size_bytes
@@ -343,10 +339,7 @@ class SnapshotSender:
         digests = await self._env.file_worker.run(name)
         request = SnapshotChunk(header.index, header.term, file_number, offset, digests)
         timeout_s = self._env.limits.snapshot_call_timeout_s
-        try:
-            return await self._transport.call(to, page_reuse.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s)
-        except PeerFailed:
-            return b""  # its release does not support the call
+        return await self._transport.call(to, page_reuse.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s)
 
     async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
         """Send a byte range of one snapshot file to a member, in chunks."""

@@ -57,7 +57,8 @@ class StampState(NamedTuple):
     """The last commit timestamp in the log, and whether all members support such timestamps.
 
     This is stored in manifests and snapshots, so that it survives trimming of the log. See
-    ``CommitStamper``.
+    ``CommitStamper``. Only a leader of 0.3.0 reads the flag: without it, that leader logs no
+    timestamps while a member is down.
     """
 
     last_stamp_us: int = 0

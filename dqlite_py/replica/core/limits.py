@@ -69,9 +69,7 @@ class ReplicaLimits:
     min_leader_probation_s: float = 10.0  # how long a preferred server must be healthy before it leads
     scrub_bytes_per_s: int = 4 << 20  # 0 disables the background scrubber
     scrub_pause_s: float = 24 * 3600.0  # between two full scrubs
-    use_page_deltas: bool = True  # log pages as deltas once all members support that
-    # The delay between the last member's upgrade and the first use of new formats.
-    downgrade_window_s: float = 3600.0
+    use_page_deltas: bool = True  # log pages as differences from their previous content
     slow_apply_s: float = 0.1  # a run of entries that takes longer is counted and logged
     page_size: int = 4096
 

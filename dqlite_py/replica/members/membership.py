@@ -272,8 +272,6 @@ class MembershipChanger:
                 self._raft.propose_conf_change(ConfChange(kind, node_id, context))
             except ProposalDropped:
                 raise NotLeader from None
-            if self._catalog().member(node_id) is None:
-                self._leadership.on_member_proposed(self._raft.last_index)
             self._driver.schedule_outputs()
             async with asyncio.timeout(self._env.limits.request_timeout_s):
                 await done

@@ -12,8 +12,7 @@ import msgpack
 
 from dqlite_py.config import DEFAULT_PEER_URLS
 from dqlite_py.config.data_directory import PEER_URLS_FILE
-from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, PeerUnreachable, PeerUrlExists
-from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.errors import DiskFull, DqliteError, PeerUrlExists
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import CallRouter, Member
@@ -44,14 +43,9 @@ class PeerAddressDiscovery:
                 await self._query_peers()
 
     async def _query_peers(self) -> None:
-        """Ask the connected peers for the member addresses that they know, and dial those.
-
-        Peers whose release does not support the request are skipped.
-        """
+        """Ask the connected peers for the member addresses that they know, and dial those."""
         transport = self._transport
         for member_id in sorted(transport.connected_peers()):
-            if not transport.peer_supports(member_id, FeatureVersion.PEER_INFO):
-                continue
             try:
                 response = await transport.call(member_id, KNOWN_ADDRESSES_CALL, b"", UNREACHABLE_GRACE_S)
             except DqliteError:  # the next round retries
@@ -129,7 +123,7 @@ class PeerUrlPublisher:
             # `snapshot restore --data-dir` leaves the default if it is given no address.
             return set(record.peer_urls) == set(DEFAULT_PEER_URLS)
         if reached_at := transport.own_addresses_dialed_by_peers():
-            return not reached_at & {"", *map(peer_url_to_address, record.peer_urls)}
+            return reached_at.isdisjoint(map(peer_url_to_address, record.peer_urls))
         now_s = self._env.clock.now_s()
         if not transport.connected_peers():
             self._unreached_since_s = None
@@ -140,23 +134,9 @@ class PeerUrlPublisher:
         return None
 
     async def _update(self, member_id: int) -> None:
-        """Send this member's new peer URLs to the leader.
-
-        If no leader is known, try every connected peer.
-
-        A leader of an older release dials only the addresses in the member list. A member whose
-        address has changed therefore never hears from that leader, but can still connect to it.
-        """
-        transport, method = self._peer_view.transport, "member.update"
+        """Send this member's new peer URLs to the leader."""
         request = msgpack.packb([member_id, list(self._urls), None, None])
-        if self._peer_view.raft.leader_id:
-            await self._router.call_leader(method, request, self._env.limits.request_timeout_s)
-            return
-        for other in sorted(transport.connected_peers()):
-            with suppress(NotLeader, PeerUnreachable):
-                await transport.call(other, method, request, self._env.limits.request_timeout_s)
-                return
-        raise NoLeader
+        await self._router.call_leader("member.update", request, self._env.limits.request_timeout_s)
 
     def _load(self) -> list[str]:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.peers.contract import VersionRange
+from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE, VersionRange
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.contract import Member
@@ -86,6 +86,8 @@ class UnreachablePeers:
 
         A destructive step is advised only if it applies.
         """
+        if member_id in self._transport.too_old_peers():
+            return UPGRADE_ADVICE
         if member_id in self._transport.listening_peers():
             return ADVICE_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
@@ -159,27 +161,17 @@ class PeerView:
         all_heard = len(heard) == len(others)
         return min([self._own_versions.highest, *heard]) if all_heard else self._own_versions.lowest
 
-    def members_older_than(self, version: int) -> list[Member]:
-        """Return the other members that are not known to support this peer protocol version."""
-        peer_infos = self.transport.peer_infos()
-        return [
-            one
-            for one in self.catalog.members
-            if one.id != self.member_id and (one.id not in peer_infos or peer_infos[one.id].protocol_version < version)
-        ]
-
-    def has_member_older_than(self, version: int) -> bool:
-        """Return whether any member reported a version below ``version`` when it last connected."""
-        peer_infos = self.transport.peer_infos()
-        return any(
-            peer_infos[one.id].protocol_version < version for one in self.catalog.members if one.id in peer_infos
-        )
-
     def why_not_ready(self) -> NotReadyReason:
         """Return the most likely reason why this member is not serving yet, with a remedy."""
         catalog, leader_id = self.catalog, self.raft.leader_id
         reached = self.transport.connected_peers() | {self.member_id}
         own, leader = catalog.member(self.member_id), catalog.member(leader_id)
+        too_old = [_label(one) for one in catalog.members if one.id in self.transport.too_old_peers()]
+        if leader is None and too_old:
+            return NotReadyReason(
+                f"no leader, and these members run a release before {PREVIOUS_RELEASE}: {', '.join(too_old)}",
+                UPGRADE_ADVICE,
+            )
         if leader is None:
             return self._why_no_leader(own, reached)
         if leader.id not in reached:

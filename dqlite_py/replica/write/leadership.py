@@ -14,16 +14,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import LeadershipListener
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.core.format_gate import LogFormatGate
 from dqlite_py.replica.core.read_index import ReadBarrier
-from dqlite_py.replica.network.reachability import PeerView
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.pipeline import WritePipeline
@@ -52,7 +49,6 @@ class Leadership:
         driver: RaftDriver,
         databases: DatabaseSet,
         barrier: ReadBarrier,
-        peer_view: PeerView,
         ledger: SpaceLedger,
     ) -> None:
         self._env = env
@@ -60,12 +56,8 @@ class Leadership:
         self._driver = driver
         self._databases = databases
         self._barrier = barrier
-        self._peer_view = peer_view
         self._ledger = ledger
-        self._transaction_bytes = env.limits.max_entry_frames_bytes
-        self.deltas_format_gate = LogFormatGate(env.limits.downgrade_window_s)
         self.stamper = driver.stamper
-        self._joining_index = 0  # the last addition of a member proposed in this term
         self.primary_pipeline: WritePipeline | None = None
         self._slots: dict[int, _PipelineSlot] = {}  # by creation index
         # The slots whose pipeline is not running.
@@ -79,65 +71,8 @@ class Leadership:
         self._next_change: asyncio.Future[None] | None = None
         self.leader_changes_seen = 0
 
-    def max_transaction_bytes(self) -> int:
-        """Return how many bytes of pages a transaction in a user database may change."""
-        return self._transaction_bytes
-
-    def can_log_deletions_in_parts(self) -> bool:
-        """Return whether a deletion in the primary database may span several log entries.
-
-        That requires the support of all members. A deletion must not fail because a member is down,
-        so the log's commit timestamps count as proof: every release that reads them also reads parts.
-        """
-        peer_view, needed = self._peer_view, FeatureVersion.TRANSACTION_PARTS
-        if peer_view.common_protocol_version() >= needed:
-            return True
-        return self.stamper.all_members_support_stamps and not peer_view.has_member_older_than(needed)
-
-    def can_log_deltas(self) -> bool:
-        """Return whether pages may be logged as differences from their previous content.
-
-        That requires the support of all members.
-        """
-        return self.deltas_format_gate.is_open
-
-    def update_format_gates(self) -> None:
-        """Recompute which log entry formats the leader may use.
-
-        Call this every tick and when the members change.
-
-        A format needs the support of all members. Page differences and commit timestamps also stay
-        off for a while after an upgrade, so that a downgrade remains possible.
-        """
-        limits, peer_view = self._env.limits, self._peer_view
-        version = peer_view.common_protocol_version()
-        max_bytes = limits.max_transaction_frames_bytes if version >= FeatureVersion.TRANSACTION_PARTS else 0
-        self._transaction_bytes = max(limits.max_entry_frames_bytes, max_bytes)
-        now_s = self._env.clock.now_s()
-        self.deltas_format_gate.update(
-            now_s,
-            all_support=limits.use_page_deltas and version >= FeatureVersion.PAGE_DELTAS,
-            has_older=peer_view.has_member_older_than(FeatureVersion.PAGE_DELTAS),
-        )
-        # Stamps matter most while a member is down, so earlier stamps count as proof of support.
-        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_support_stamps
-        self.stamper.format_gate.update(
-            now_s,
-            all_support=all_support and self._env.applied.index >= self._joining_index,
-            has_older=peer_view.has_member_older_than(FeatureVersion.WALL_CLOCKS),
-        )
-
-    def on_member_proposed(self, index: int) -> None:
-        """Suspend commit timestamps in log entries, because the entry at ``index`` adds a member.
-
-        The new member's version is unknown, so it may be unable to read entries with timestamps.
-        """
-        self._joining_index = index
-        self.update_format_gates()
-
     def on_tick(self) -> None:
-        """Recompute which log formats all members support, and fail queued commands whose deadline has passed."""
-        self.update_format_gates()
+        """Fail queued commands whose deadline has passed."""
         for slot in list(self._slots.values()):
             slot.pipeline.expire_requests()
 
@@ -270,16 +205,13 @@ class Leadership:
                     self._creation_term = 0
 
     def _start_term(self) -> None:
-        self.term, self._joining_index = self._raft.term, 0
+        self.term = self._raft.term
         self.stamper.term_started()
-        self.update_format_gates()
 
     def _create_primary(self) -> bool:
         """Propose creating the primary (etcd) database; return whether Raft accepted the entry."""
         page_size = self._env.limits.page_size
         data = entries.encode_create_database(PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size))
-        self.deltas_format_gate.is_format_in_use = self.stamper.format_gate.is_format_in_use = True
-        self.update_format_gates()
         index = self._driver.propose(self.term, data)
         self._driver.schedule_outputs()
         return index is not None

@@ -49,22 +49,6 @@ class PipelineOwner(Protocol):
         The pipeline calls this when Raft refuses to accept a batch of writes as a log entry.
         """
 
-    def max_transaction_bytes(self) -> int:
-        """Return how many bytes of pages one transaction may change.
-
-        The limit exceeds the size of one log entry only if all members support transactions that
-        span several entries.
-        """
-
-    def can_log_deletions_in_parts(self) -> bool:
-        """Return whether all members support a deletion of etcd's keys that spans several log entries."""
-
-    def can_log_deltas(self) -> bool:
-        """Return whether pages may be logged as differences from their previous content.
-
-        That requires the support of all members.
-        """
-
 
 class WritePipeline:
     """Group commit for one database. Event loop only; batches execute on the writer thread."""
@@ -92,13 +76,11 @@ class WritePipeline:
         self._wal_capacity = wal_capacity
         self._tasks = env.tasks
         self._roll_back = owner.roll_back_speculation
-        transaction_bytes: Callable[[], int] = owner.max_transaction_bytes
+        self._max_transaction_bytes = env.limits.max_entry_frames_bytes
         # etcd's writes must stay short, so only deletions may have parts; see ``_begin_long_batch``.
-        if self._machine.has_derived_state:
-            transaction_bytes = partial(int, env.limits.max_entry_frames_bytes)
-        self._max_transaction_bytes = transaction_bytes
-        self._can_log_deltas = owner.can_log_deltas
-        self._owner, self._clock = owner, env.clock
+        if not self._machine.has_derived_state:
+            self._max_transaction_bytes = max(self._max_transaction_bytes, env.limits.max_transaction_frames_bytes)
+        self._clock = env.clock
         self._progress_s = 0.0  # when a long batch last advanced; infinite while it executes
         self._ledger = ledger
         self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
@@ -115,7 +97,7 @@ class WritePipeline:
         self._gates = 0
         self._max_batch_commands = env.limits.max_batch_commands
         self.writer_scheduler = WriteLockScheduler(
-            hosted, env, barrier, self.run_next_batch, transaction_bytes, driver.end_delay
+            hosted, env, barrier, self.run_next_batch, self._max_transaction_bytes, driver.end_delay
         )
         self._drained: list[asyncio.Future[None]] = []
         self._on_open: Callable[[], None] | None = None
@@ -357,7 +339,7 @@ class WritePipeline:
             self._budget.reserve()
         elif machine.has_derived_state:  # the data is written twice, to the log and to the file
             self._ledger.raise_alarms_for_batch(2 * self._command_bytes)
-        max_frames_bytes, too_large = self._max_transaction_bytes(), _TOO_LARGE
+        max_frames_bytes, too_large = self._max_transaction_bytes, _TOO_LARGE
         if not inline and machine.has_derived_state and any(each.command.may_run_long for each in batch_requests):
             max_frames_bytes, too_large = self._begin_long_batch()
         batch = partial(
@@ -378,17 +360,14 @@ class WritePipeline:
         more. A deletion that fits in one log entry is admitted even on a full disk.
         """
         self._hosted.long_batch_number, self._progress_s = self._hosted.batch_number + 1, math.inf
-        entry_bytes = self._limits.max_entry_frames_bytes
-        if not self._owner.can_log_deletions_in_parts():
-            return entry_bytes, RequestTooLarge
-        return max(entry_bytes, self._ledger.max_deletion_bytes()), NoSpace
+        return max(self._limits.max_entry_frames_bytes, self._ledger.max_deletion_bytes()), NoSpace
 
     def _execute(
         self, batch_requests: list[WriteRequest], batch: Callable[[], BatchOutcome], *, inline: bool = False
     ) -> None:
         hosted, machine, term = self._hosted, self._machine, self.term
         previous, max_entry_bytes = hosted.visible_write_index, self._limits.max_entry_frames_bytes
-        in_parts, deltas = self._max_transaction_bytes() > max_entry_bytes, self._can_log_deltas()
+        in_parts, deltas = self._max_transaction_bytes > max_entry_bytes, self._limits.use_page_deltas
         self._executing = batch_requests
         hosted.batch_number += 1
 

@@ -145,8 +145,8 @@ class LeaderRouter:
         See ``ReplicaPort.call_leader``.
 
         A refusal that may be based on stale state is retried once after a read barrier. A remote
-        leader does that too, unless it runs an older release. The local barrier also ensures that
-        later reads on this member agree with the refusal.
+        leader does that too. The local barrier also ensures that later reads on this member agree
+        with the refusal.
         """
         attempt = partial(self._call_leader, method, payload, timeout_s)
         return await self._recheck(attempt, accepted_term=self._leadership.term)

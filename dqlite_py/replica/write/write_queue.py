@@ -238,7 +238,7 @@ class WriteLockScheduler:
         env: ReplicaEnv,
         barrier: ReadBarrier,
         pump: Callable[[], None],
-        transaction_bytes: Callable[[], int],
+        transaction_bytes: int,
         end_commit_delay: Callable[[], None],
     ) -> None:
         """Create a scheduler.
@@ -285,7 +285,7 @@ class WriteLockScheduler:
         try:
             async with asyncio.timeout(self._limits.request_timeout_s):
                 await lock_granted
-            transaction.begin(self._max_transaction_bytes())
+            transaction.begin(self._max_transaction_bytes)
         except BaseException as error:
             # The lock may have been granted just before the error.
             if transaction is self.current_transaction:  # pragma: no cover - cancellation race
@@ -333,15 +333,6 @@ class WriteLockScheduler:
     def is_lock_held(self) -> bool:
         """Whether a transaction holds the write lock and has not begun to commit or roll back."""
         return self.current_transaction is not None and not self.current_transaction.has_ended
-
-    @property
-    def max_replacement_file_bytes(self) -> float:
-        """The size of the largest file that may replace the database's contents, as in a restore.
-
-        There is no limit if all members support transactions that span several log entries.
-        """
-        max_bytes = self._max_transaction_bytes()
-        return math.inf if max_bytes > self._limits.max_entry_frames_bytes else max_bytes
 
     def commit_current(self, last: Callable[[], BatchOutcome]) -> Promise[Any]:
         """Queue the commit of the transaction that holds the write lock, and return a promise for its result.
@@ -499,7 +490,6 @@ class InteractiveTransaction:
         self.has_ended = False
         self.database = hosted.status()
         self.machine = hosted.machine
-        self.max_replacement_file_bytes = 0.0  # set by ``begin``
 
     @property
     def is_overdue(self) -> bool:
@@ -544,7 +534,6 @@ class InteractiveTransaction:
         hosted = self._hosted
         self._predecessor = hosted.speculation[-1] if hosted.speculation else None
         self.database = replace(hosted.status(), last_write_index=hosted.visible_write_index)
-        self.max_replacement_file_bytes = self._scheduler.max_replacement_file_bytes
         self._max_bytes = max_bytes
         self._start_pause()
 
@@ -640,8 +629,7 @@ class InteractiveTransaction:
 
         The function ``last`` runs in the transaction. It returns a pair: a result for the caller,
         and the source of the new pages. The returned awaitable yields that result. If the source is
-        None, nothing is committed. ``last`` must check that the new contents do not exceed
-        ``max_replacement_file_bytes``. The errors are those of ``commit``, but RequestTooLarge means
+        None, nothing is committed. The errors are those of ``commit``, but RequestTooLarge means
         that the disk is full.
         """
         database = self._hosted.db

@@ -9,8 +9,7 @@ import apsw
 
 from dqlite_py.sqltext import statement_pattern
 
-# Makes a statement return its result columns without running. SQLite itself finds a syntax error in
-# it, so an older leader cannot run the statement by mistake, as it would with a new request field.
+# Makes a statement return its result columns without running. It is not valid SQL otherwise.
 DESCRIBE_PREFIX: Final = "EXPLAIN COLUMNS "
 _PRAGMA: Final = statement_pattern(r"pragma\b")
 

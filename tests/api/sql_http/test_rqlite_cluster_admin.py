@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from tests.api.sql_http.http_client import HttpResponse, send_request
@@ -112,11 +111,10 @@ def test_only_root_changes_the_cluster_through_any_member_and_each_change_is_aud
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.COMMITS)
-def test_a_released_leader_steps_down_and_a_member_removes_itself(commit: str) -> None:
+def test_a_released_leader_steps_down_and_a_member_removes_itself() -> None:
     with Cluster() as cluster:
         old, second, third = cluster.members
-        runs_as(cluster, old, released_server(commit))
+        runs_as(cluster, old, released_server())
         cluster.start().wait_voters()
         assert change(second, STEP_DOWN, third.name).status == 200
         assert cluster.wait_leader() is third

@@ -15,7 +15,6 @@ import pytest
 import dqlite_py
 from dqlite_py import sqltext
 from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
-from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster
 from tests.api.sql_http.http_client import HttpResponse, query_rows, send_request
@@ -234,11 +233,10 @@ def test_a_server_without_quorum_serves_only_what_needs_no_leader() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.COMMITS)
-def test_transactions_work_under_a_released_leader(commit: str) -> None:
+def test_transactions_work_under_a_released_leader() -> None:
     with Cluster(size=2) as cluster:
         older, newer = cluster.members
-        runs_as(cluster, older, released_server(commit))
+        runs_as(cluster, older, released_server())
         cluster.start().wait_voters()
         cluster.move_leader_to(older)
         endpoint = newer.address.client
@@ -249,7 +247,8 @@ def test_transactions_work_under_a_released_leader(commit: str) -> None:
         response = send_request(endpoint, "/db/request", body)
         assert failed(response) == [False, False, True, False, False, False]
         assert response.results[4]["values"] == [[1], [2]]
-        assert "older version" in send_request(endpoint, "/db/request?qualify_columns", body).text
+        qualified = send_request(endpoint, "/db/request?qualify_columns&transaction", ["SELECT a FROM t"] * 2)
+        assert [result["columns"] for result in qualified.results] == [["t.a"]] * 2
         assert query_rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
 
 

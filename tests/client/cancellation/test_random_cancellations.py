@@ -14,7 +14,6 @@ from random import Random
 import pytest
 
 from dqlite_py.client import blob, scripts, session
-from harness import released
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite
@@ -77,10 +76,9 @@ def test_a_statement_with_python_functions_can_be_interrupted_at_any_point(targe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.COMMITS)
-def test_interruptions_are_harmless_on_released_servers(commit):
+def test_interruptions_are_harmless_on_released_servers():
     paths = ("large value", "executemany", "script", "stream", "rollback")
-    with Cluster(released_server(commit), 1) as cluster:
+    with Cluster(released_server(), 1) as cluster:
         target = ClusterTarget(cluster.start())
         for kind, level, path in product(KINDS[:2], LEVELS, paths):
             with closing(InterruptionChecker(target, kind)) as checker:

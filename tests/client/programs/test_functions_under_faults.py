@@ -11,7 +11,6 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster
 from harness.products import Dqlite
@@ -131,8 +130,8 @@ def test_functions_need_the_permission_to_read():
         assert seen == [1]
 
 
-def test_a_released_follower_forwards_the_calls_and_a_released_leader_refuses_them():
-    with Cluster(released_server(released.COMMITS[-1]), 3) as cluster:
+def test_a_released_member_forwards_the_calls_as_follower_and_makes_them_as_leader():
+    with Cluster(released_server(), 3) as cluster:
         current, old, _ = cluster.start().members
         restart_as(cluster, current, CURRENT_SERVER)
         cluster.wait_leader()
@@ -144,6 +143,4 @@ def test_a_released_follower_forwards_the_calls_and_a_released_leader_refuses_th
         cluster.move_leader_to(old)
         with connect([current], "app") as connection:
             connection.create_function("f", 1, int)
-            assert connection.execute(QUERY).fetchall() == ROWS
-            with pytest.raises(dqlite_py.OperationalError, match="older version"):
-                connection.execute(WRITE)
+            assert [connection.execute(sql).fetchall() for sql in (QUERY, WRITE)] == [ROWS, ROWS]

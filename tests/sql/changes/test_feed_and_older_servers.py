@@ -1,4 +1,4 @@
-"""Released servers record no changes, and a feed reports the resulting gap to its consumer."""
+"""Change feeds continue across a released leader, snapshots and restarts."""
 
 from __future__ import annotations
 
@@ -8,18 +8,12 @@ from contextlib import closing, contextmanager
 import pytest
 
 import dqlite_py
-from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
+from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster
 from harness.products import Options
 from tests.kit.clients.scraping import scrape
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
-
-
-def start_and_upgrade(cluster: Cluster) -> None:
-    """Start on the release and upgrade, because a new cluster logs deltas that it cannot read."""
-    for member in cluster.start().members:
-        restart_as(cluster, member, CURRENT_SERVER)
 
 
 @contextmanager
@@ -32,49 +26,15 @@ def logged_database(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
         yield connection
 
 
-def test_writes_of_an_older_leader_are_not_silently_skipped() -> None:
-    released = released_server()
-    with Cluster(released, 3) as cluster:
-        start_and_upgrade(cluster)
-        new, old, _ = cluster.members
-        with logged_database(cluster) as connection:
-            with connection.changes() as feed:
-                since = feed.position
-            restart_as(cluster, old, released)
-            cluster.move_leader_to(new)
-            with pytest.raises(dqlite_py.OperationalError, match="older"):
-                connection.execute("PRAGMA change_log=ON")
-            connection.execute("INSERT INTO t VALUES (1)")
-            with connection.changes(since=since) as feed:
-                assert next(feed).changes[0]["new"]["a"] == 1
-            cluster.move_leader_to(old)
-            connection.execute("INSERT INTO t VALUES (2)")
-            cluster.move_leader_to(new)
-            connection.execute("INSERT INTO t VALUES (3)")
-            with pytest.raises(dqlite_py.OperationalError, match="tables"):
-                connection.changes(since=since)
-
-
-def test_writes_of_an_older_leader_are_not_skipped_after_restarts() -> None:
-    released = released_server()
-    with Cluster(released, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
-        start_and_upgrade(cluster)
-        new, old, other = cluster.members
-        with logged_database(cluster) as connection:
-            with connection.changes() as feed:
-                since = feed.position
-            restart_as(cluster, old, released)
-            cluster.move_leader_to(old)
-            connection.execute("INSERT INTO t VALUES (2)")
-            for number in range(300):  # until that write is compacted out of the Raft log
-                old.client.put(b"key", b"%d" % number)
-            cluster.wait_same_revision()
-            for member in (new, other):
-                restart_as(cluster, member, CURRENT_SERVER)
-            cluster.move_leader_to(new)
-            connection.execute("INSERT INTO t VALUES (3)")
-            with pytest.raises(dqlite_py.OperationalError, match="tables"):
-                connection.changes(since=since)
+def test_a_feed_has_the_writes_of_leaders_of_both_versions() -> None:
+    with Cluster(CURRENT_SERVER, 2) as cluster:
+        new, old = cluster.members
+        runs_as(cluster, old, released_server())
+        with logged_database(cluster.start()) as connection, connection.changes() as feed:
+            for number, leader in enumerate((new, old, new)):
+                cluster.move_leader_to(leader)
+                connection.execute("INSERT INTO t VALUES (?)", (number,))
+                assert next(feed).changes[0]["new"]["a"] == number
 
 
 def test_feeds_resume_after_snapshots_restarts_and_log_compaction() -> None:

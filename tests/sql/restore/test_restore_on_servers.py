@@ -13,7 +13,6 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb.auth_pb2 import Permission
-from harness import released
 from harness.embedded import node
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster
@@ -131,22 +130,20 @@ def test_an_embedded_node_restores_a_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.COMMITS)
-def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(commit: str, tmp_path: Path) -> None:
+def test_a_released_member_applies_a_restore_and_leads_one(tmp_path: Path) -> None:
     path = tmp_path / "file.db"
     create_database_file(path, LARGE)
-    with Cluster(released_server(commit)) as cluster:
+    with Cluster(released_server()) as cluster:
         older, *upgraded = cluster.start().members
         with closing(connect(cluster.endpoints, "app")) as connection:
             connection.executescript(SMALL)
-            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older (release|version)"):
-                connection.restore(path)
         for member in upgraded:
             restart_as(cluster, member, CURRENT_SERVER)
-        with closing(connect(cluster.endpoints, "app")) as connection:
+        with closing(connect(cluster.endpoints[1:], "app")) as connection:
             cluster.move_leader_to(older)
-            with pytest.raises(dqlite_py.OperationalError, match=r"leader.*older version"):
-                connection.restore(path)
+            connection.restore(path)
+            assert connection.execute(LENGTH).fetchall() == [(6_000_000,)]
+            connection.execute("DELETE FROM t")
             cluster.move_leader_to(upgraded[0])
             connection.restore(path)
         cluster.move_leader_to(older)
