@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
+from collections.abc import AsyncIterator
+from typing import Any
 
 import apsw
 import pytest
@@ -220,3 +223,26 @@ def test_sqlite_is_deterministic_only_during_a_virtual_run() -> None:
     runs = [(run_virtual(main), apsw.randomness(16)) for _ in range(2)]
     assert runs[0][0] == runs[1][0]
     assert runs[0][1] != runs[1][1]
+
+
+def test_a_garbage_collection_does_not_close_a_generator_before_the_end_of_the_run() -> None:
+    closed: list[str] = []
+
+    async def numbers(name: str) -> AsyncIterator[int]:
+        try:
+            yield 1
+        finally:
+            closed.append(name)
+
+    async def main() -> None:
+        await anext(numbers("unreferenced"))
+        cycle: list[Any] = [numbers("in a cycle")]
+        cycle.append(cycle)
+        await anext(cycle[0])
+        del cycle
+        gc.collect()
+        await asyncio.sleep(1)
+        assert closed == ["unreferenced"]
+
+    run_virtual(main)
+    assert closed == ["unreferenced", "in a cycle"]

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
+from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
+from uuid import UUID
 
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.hrana.paths import FORWARD_CALL
@@ -85,7 +88,10 @@ def run_hrana_scenario(folder, scene, **options):
 
     async def prepared(cluster):
         clock = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
+        random = Random(f"{cluster.seed}/secrets")
         with (
+            patch.object(secrets, "token_bytes", random.randbytes),
+            patch.object(idempotency_keys, "uuid4", lambda: UUID(bytes=random.randbytes(16))),
             patch.object(failover, "time", clock),
             patch.object(session, "time", clock),
             patch.object(idempotency_keys, "time", clock),

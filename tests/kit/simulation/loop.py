@@ -1,17 +1,19 @@
 """An event loop on virtual time, with simulated clocks and worker threads.
 
 Time stands still while any callback is ready, and otherwise jumps to the next timer, so a simulated
-hour takes only its computation time. Nothing depends on real time, threads or object addresses, so
-a seed reproduces a run.
+hour takes only its computation time. Nothing depends on real time, threads, object addresses or
+garbage collections, so a seed reproduces a run.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import apsw
 
@@ -65,6 +67,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     """An asyncio event loop without sockets whose ``time`` is virtual and starts at ``start_s``."""
 
     _scheduled: list[asyncio.TimerHandle]  # asyncio's heap of timers
+    _asyncgens: WeakSet[AsyncGenerator[Any, Any]]  # asyncio closes these at the end
 
     def __init__(self, start_s: float = 0.0) -> None:
         super().__init__()
@@ -72,6 +75,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._clock_resolution = 1e-9
         self._selector = _JumpingSelector(self)
         self._tasks_made = 0
+        self._is_collecting = False
+        self._collected_generators: list[AsyncGenerator[Any, Any]] = []
         self.set_task_factory(self._make_task)
 
     def time(self) -> float:
@@ -84,6 +89,18 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def stall(self, seconds: float) -> None:
         """Advance the clock without running timers, to simulate a slow callback."""
         self._now_s += seconds
+
+    def on_garbage_collection(self, phase: str, _info: object) -> None:
+        """Note the start or the end of a collection, as one of ``gc.callbacks``."""
+        self._is_collecting = phase == "start"
+
+    def _asyncgen_finalizer_hook(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Close an abandoned generator, but not at the unpredictable time of a garbage collection."""
+        if self._is_collecting:
+            self._collected_generators.append(generator)
+            self._asyncgens.add(generator)
+        else:
+            super()._asyncgen_finalizer_hook(generator)  # type: ignore[misc]
 
     def _make_task(self, loop: asyncio.AbstractEventLoop, coro: Any, **kwargs: Any) -> Any:
         self._tasks_made += 1
@@ -108,9 +125,11 @@ def run_virtual(
     loop = VirtualLoop(start_s)
     unhandled: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: unhandled.append(context))
+    gc.callbacks.append(loop.on_garbage_collection)
     try:
         result = loop.run_until_complete(_limited(main, limit_s))
     finally:
+        gc.callbacks.remove(loop.on_garbage_collection)
         apsw.randomness(0)  # SQLite takes its next seed from the operating system
         _cancel_all(loop)
         loop.close()

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.cluster.tokens import ClusterToken
@@ -87,5 +88,11 @@ class ServedCluster(SimCluster):
 
 def _run_inline(_executor: None, work: Callable[[], Any]) -> asyncio.Future[Any]:
     done = asyncio.get_running_loop().create_future()
-    done.set_result(work())
+    with patch("bcrypt.gensalt", _constant_salt):
+        done.set_result(work())
     return done
+
+
+def _constant_salt(cost: int, prefix: bytes) -> bytes:
+    """Replace bcrypt's random salt, which would change the size of compressed log entries from run to run."""
+    return b"$%b$%02d$%b" % (prefix, cost, b"." * 22)
