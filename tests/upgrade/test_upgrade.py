@@ -12,7 +12,7 @@ import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
-from harness.processes import Cluster, ServerProcess, eventually
+from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import Options, Product
 from tests.backup.test_disasters import run_repeatedly
 from tests.kit.clients.sql_client import SqlClient
@@ -54,6 +54,20 @@ def read_everything(member: ServerProcess) -> None:
     sql.close()
     with UserClient(member.address.client) as users:
         assert users.call(rpc.AuthUserListRequest()).users == ["alice", "root"]
+
+
+def join_as_witness(cluster: Cluster, witness: ServerProcess) -> None:
+    """Start the other members, join ``witness`` to them, and wait until it votes."""
+    servers = [member for member in cluster.members if member is not witness]
+    for member in servers:
+        member.start()
+    cluster.wait_voters()
+    witness.start(wait=False, command=[*witness.command, "--witness"])
+
+    def voters() -> int:
+        return sum(not member.isLearner for member in servers[0].client.members().members)
+
+    eventually(lambda: voters() == len(cluster.members), "the witness votes", START_TIMEOUT_S)
 
 
 def insert(connection: dqlite_py.Connection, number: int) -> int:
@@ -126,3 +140,17 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: boo
         for member in cluster.members:
             read_everything(member)
         assert_same_hash(cluster)
+
+
+@pytest.mark.parametrize("witness_is_new", [True, False])
+def test_a_witness_of_one_version_votes_for_servers_of_the_other(witness_is_new: bool) -> None:
+    released = released_server()
+    servers, voting = (released, CURRENT_SERVER) if witness_is_new else (CURRENT_SERVER, released)
+    with Cluster(servers, options=QUICK) as cluster:
+        first, second, witness = cluster.members
+        runs_as(cluster, witness, voting)
+        join_as_witness(cluster, witness)
+        write_everything(first)
+        first.kill()
+        eventually(lambda: second.client.put(b"k", b"v"), "a write with the witness's vote")
+        read_everything(second)

@@ -20,7 +20,7 @@ from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.workload import assert_same_hash
-from tests.upgrade.test_upgrade import QUICK, read_everything, write_everything
+from tests.upgrade.test_upgrade import QUICK, join_as_witness, read_everything, write_everything
 
 pytestmark = pytest.mark.process
 
@@ -115,12 +115,8 @@ def test_a_rolling_upgrade_passes_through_the_previous_release(commit: str) -> N
 
 def test_a_witness_is_upgraded_together_with_its_servers() -> None:
     with Cluster(released_server(SECOND), options=QUICK) as cluster:
-        first, second, witness = cluster.members
-        for member in (first, second):
-            member.start()
-        cluster.wait_voters()
-        witness.start(wait=False, command=[*witness.command, "--witness"])
-        eventually(lambda: [one.isLearner for one in first.client.members().members] == [False] * 3, "a witness", 60.0)
+        first, _, witness = cluster.members
+        join_as_witness(cluster, witness)
         write_everything(first)
         write(first, range(5))
         for member in cluster.members:

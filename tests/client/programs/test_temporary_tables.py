@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, exc, inspect, text
 import dqlite_py
 from harness import released
 from harness.embedded import node
-from harness.mixed_versions import released_server
+from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite
 from tests.client.programs.test_dumps import shell
@@ -376,10 +376,25 @@ def test_temporary_tables_need_the_write_permission_and_belong_to_one_user():
 @pytest.mark.long
 @pytest.mark.parametrize("commit", released.OLDER)
 def test_a_released_server_refuses_temporary_tables_and_never_reads_the_main_table_instead(commit):
-    with Cluster(released_server(commit), 1) as cluster, ExitStack() as stack:
-        url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"
-        through_old = stack.enter_context(closing(dqlite_py.connect(url, autocommit=True)))
-        through_old.executescript(SCHEMA)
+    """The driver also reaches an older leader through a member of the previous release."""
+    with Cluster(released_server(commit), 2) as cluster, ExitStack() as stack:
+        old, new = cluster.members
+        runs_as(cluster, new, released_server())
+        cluster.start().move_leader_to(new)
+        through_old, through_new, late = (
+            stack.enter_context(closing(dqlite_py.connect(f"dqlite://{at}/app?create=true", autocommit=True)))
+            for at in (old.address.client, new.address.client, new.address.client)
+        )
+        through_new.executescript(SCHEMA + SHADOW)
         with pytest.raises(dqlite_py.NotSupportedError, match="older version"):
             through_old.execute(SHADOW)
         assert column(through_old, READ_T) == ["main"]
+        cluster.move_leader_to(old)
+        for sql in (READ_T, "DELETE FROM t"):
+            assert_lost(through_new, sql)
+        through_new.execute("INSERT INTO log VALUES (1)")
+        with pytest.raises(dqlite_py.DatabaseError, match=r"(?i)temporar"):
+            late.execute(SHADOW)
+        assert column(late, READ_T) == ["main"]
+        cluster.move_leader_to(new)
+        assert column(through_new, READ_T) == ["temp"]

@@ -1,4 +1,4 @@
-"""``Connection.restore`` on real servers: sources, progress, leader changes and older versions."""
+"""``Connection.restore`` on real servers: sources, progress, leader changes and a released member."""
 
 from __future__ import annotations
 

@@ -183,17 +183,14 @@ def test_a_file_may_be_larger_than_any_transaction(tmp_path: Path) -> None:
     play_restore(tmp_path, scene)
 
 
-def test_a_file_must_fit_one_entry_while_a_member_has_an_unknown_version(tmp_path: Path) -> None:
+def test_a_file_may_exceed_one_entry_while_a_member_is_down_since_before_the_leader_started(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         for member in cluster.members:
             await member.crash()
         for member in cluster.members[:2]:
             await member.start()
         leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
-        response = await restore(leader, of_size(tmp_path / "large.db", 1_100_000))
-        assert "1.0 MiB" in response.error.message
-        assert "older" in response.error.message
-        await restore_successfully(leader, of_size(tmp_path / "small.db", 900_000))
+        await restore_successfully(leader, of_size(tmp_path / "large.db", 1_100_000))
         await assert_identical(cluster)
 
     play_restore(tmp_path, scene)
