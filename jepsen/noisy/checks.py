@@ -15,8 +15,9 @@ from jepsen.noisy.pressure import DISK_FULL
 NOSPACE = "etcdserver: mvcc: database space exceeded"
 WRITES = frozenset({"txn", "grant", "revoke", "compact", "login"})
 BETWEEN = "between phases"
-OVERLOAD = re.compile(r"deadline.exceeded|timed out|too many requests|revision has been compacted", re.IGNORECASE)
-"""The errors of a correct server that lacks CPU time. A slow paginated list outlives its revision."""
+OVERLOAD = re.compile(r"deadline.exceeded|timed out|too many requests", re.IGNORECASE)
+"""The errors of a correct server that lacks CPU time."""
+COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
 
 def phase_finder(events: Sequence[Event]) -> Callable[[int], str]:
@@ -43,7 +44,8 @@ def check_requests(
 ) -> Result:
     """Require that every request succeeds, except by NOSPACE from an attack until its recovery.
 
-    With ``allows_overload``, a request may also fail from overload in that period.
+    With ``allows_overload``, a request may also fail from overload in that period, and a slow
+    paginated list may outlive its revision.
     """
     result = Result("etcd requests", operations=len(operations))
     phase_at = phase_finder(events)
@@ -53,8 +55,10 @@ def check_requests(
         completion = operation.completion
         began = phase_at(operation.invocation.time_ns)
         ended = began if completion is None else phase_at(completion.time_ns)
-        error = "no response" if completion is None else completion.error
-        is_allowed = is_nospace(operation) or (allows_overload and OVERLOAD.search(error or ""))
+        error = "no response" if completion is None else completion.error or ""
+        if allows_overload and operation.f == "range" and error.endswith(COMPACTED):
+            continue
+        is_allowed = is_nospace(operation) or (allows_overload and OVERLOAD.search(error))
         if is_allowed and not {began, ended} <= {QUIET, f"after {QUIET}", BETWEEN}:
             continue
         result.add(f"{operation.f} failed", f"{ended}, on {operation.node}: {error}", operation)

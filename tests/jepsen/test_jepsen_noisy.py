@@ -16,7 +16,7 @@ from harness import cgroups, memory
 from harness.ledger import ResourceLedger
 from jepsen.history import FAIL, OK, HistoryWriter, pair_events
 from jepsen.noisy import phases
-from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
+from jepsen.noisy.checks import COMPACTED, NOSPACE, check_pressure, check_requests, check_servers
 from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.report import OVERALL, latencies
 from tests.kit.requirements import requires, unavailable
@@ -94,6 +94,14 @@ def test_only_a_slow_machine_excuses_overload_and_only_during_an_attack(
     events = script.history.events
     assert check_requests(pair_events(events), events, allows_overload=True).valid is is_allowed
     assert check_requests(pair_events(events), events).valid is False
+
+
+@pytest.mark.parametrize("allows_overload", [False, True])
+def test_only_a_slow_machine_excuses_a_list_of_a_compacted_revision(script: Script, allows_overload: bool) -> None:
+    script.mark("recovered", "sorts")
+    script.request("range", f"OUT_OF_RANGE: {COMPACTED}")
+    events = script.history.events
+    assert check_requests(pair_events(events), events, allows_overload=allows_overload).valid is allows_overload
 
 
 def test_latency_includes_the_delay_and_excludes_nospace_refusals(script: Script) -> None:
