@@ -8,29 +8,33 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 RUNTIME := $(VENV)/.runtime-installed
 DEV := $(VENV)/.dev-installed
 JEPSEN := $(VENV)/.jepsen-installed
+LONG := $(VENV)/.long-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 
-.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo docs check test test-all release-check lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
 	@echo "make docs           build the manual as a searchable site: build/site/index.html"
-	@echo "make check          run the tests nearest to the changes since main, for two minutes"
-	@echo "make test           run all quick tests"
+	@echo "make check          run the tests of the packages that changed since main (a minute)"
+	@echo "make test           test every behaviour once (five minutes)"
+	@echo "make test-all       run all quick tests, including those of jepsen/ and bench/ (twenty minutes)"
+	@echo "make release-check  run everything that is long, and print one table (hours; it resumes)"
 	@echo "make lowest         run a sample of the tests with the lowest allowed version of each dependency"
 	@echo "make lint           check formatting, types, import contracts and generated code"
 	@echo "make transcripts    test the Raft core against etcd-io/raft's transcripts"
-	@echo "make sim            run the long tests and the simulator; SIM='--seeds 2000 --minutes 600' runs more"
+	@echo "make sim            simulate whole clusters under faults; SIM='--seeds 2000 --minutes 600' runs more"
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
 	@echo "make django         run Django's own database tests on three members (an hour)"
-	@echo "make kubernetes     run Kubernetes on this server and on etcd, then make k3s; KUBERNETES=--short is quicker"
+	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
 	@echo "make k3s            set up, upgrade and recover three real k3s servers by the manual (fifteen minutes)"
 	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
-	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
-	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica; part of release-check"
+	@echo "make mutants        check that a test detects each deliberate bug of tests/mutants"
+	@echo "make surface        list the calls, fields and error texts that no test exercises"
+	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica"
 	@echo "make jepsen         test real servers under faults and noisy neighbours (twenty minutes)"
 	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
 	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
@@ -68,6 +72,10 @@ $(LIBRARIES): $(DEV)
 	$(PIP) --no-compile -e '.[speed,dev,libraries,docs]'
 	@touch $@
 
+$(LONG): $(LIBRARIES)
+	$(PIP) --no-compile -e '.[speed,dev,libraries,docs,long,jepsen,bench]'
+	@touch $@
+
 $(DOCS): $(RUNTIME)
 	$(PIP) -e '.[speed,docs]'
 	@touch $@
@@ -83,11 +91,17 @@ docs: $(DOCS)
 	$(BIN)/mkdocs build
 	@echo "Open build/site/index.html in a browser."
 
+check: $(LIBRARIES)
+	$(BIN)/python -m tests.run --changed $(TEST_OPTIONS)
+
 test: $(LIBRARIES)
+	$(BIN)/python -m tests.run --level core $(TEST_OPTIONS)
+
+test-all: $(LIBRARIES)
 	$(BIN)/python -m tests.run $(TEST_OPTIONS)
 
-check: $(DEV)
-	$(BIN)/python -m tests.run --changed
+release-check: $(LONG)
+	set -f; $(BIN)/python -m tests.run.release $(CHECKS)
 
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
@@ -119,11 +133,11 @@ pins: $(RUNTIME)
 	$(PIP) uv
 	$(BIN)/python deploy/pin_requirements.py $(PINS)
 
-# Three checks of the tests themselves. Each takes up to an hour and prints the gaps that it finds.
-release-check: $(DEV)
+mutants: $(DEV)
 	$(BIN)/python -m tests.mutants
+
+surface: $(DEV)
 	$(BIN)/python -m tests.surface
-	$(MAKE) coverage
 
 COVERAGE_RUN := $(BIN)/python -m coverage run
 # Server processes are not measured. The transcripts are left out because they may be absent.
@@ -147,9 +161,7 @@ lint: $(DEV)
 transcripts: $(DEV)
 	$(BIN)/python -m pytest --allowed-skips=/dev/null tests/raft/test_raft_transcripts.py
 
-sim: $(LIBRARIES)
-	$(PIP) -e '.[speed,dev,libraries,long]'
-	$(BIN)/python -m pytest --long -m long
+sim: $(DEV)
 	$(BIN)/python -m tests.simulation $(SIM)
 
 alchemy: $(DEV)
@@ -162,7 +174,6 @@ django: $(DEV)
 # The first run builds kube-apiserver and the other components, which takes half an hour.
 kubernetes: $(DEV)
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
-	$(MAKE) k3s
 
 # The first run builds k3s, which takes half an hour. A missing requirement is a failure.
 k3s: $(DEV)

@@ -26,11 +26,11 @@ def free_ports(lowest: int = LOWEST_PORT, highest: int = HIGHEST_PORT) -> Iterat
     """
     if reserved := os.environ.get("KIT_PORTS"):
         lowest, highest = map(int, reserved.split("-"))
-    # Each xdist worker gets its own range, because a port looks free until its server has started.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
-    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    share = (highest - lowest) // workers
-    lowest += worker * share
+    # Each process of the test runner gets its own range, because a port looks free until its
+    # server has started.
+    shard, shards = map(int, os.environ.get("KIT_SHARD", "0/1").split("/"))
+    share = (highest - lowest) // shards
+    lowest += shard * share
     candidates = list(range(lowest, lowest + share))
     random.SystemRandom().shuffle(candidates)
     for port in candidates:

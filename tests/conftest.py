@@ -5,8 +5,8 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import signal
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +17,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("KIT_STARTS", "forked")
+# A shell's background job ignores SIGINT, and the programs that tests interrupt would inherit that.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 # Simulations build large heaps, and a full collection scans all of it. `left_open` runs one after
 # each module anyway, so automatic ones may be rare. The young generations keep their thresholds.
 gc.set_threshold(*gc.get_threshold()[:2], 500)
@@ -24,7 +27,7 @@ gc.set_threshold(*gc.get_threshold()[:2], 500)
 from dqlite_py.system.log_fields import InlineFieldsHandler  # noqa: E402
 from tests.kit import left_open, requirements  # noqa: E402
 
-STARTED_S = time.monotonic()
+pytest_plugins = ("tests.run.levels", "tests.run.events", "tests.kit.shared_cluster")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -34,8 +37,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run the tests marked `long` too")
-    parser.addoption("--seconds", type=float, help="skip the tests that would begin after so many")
     parser.addoption(
         "--allowed-skips",
         type=Path,
@@ -44,25 +45,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--long"):
-        return
-    for item in items:
-        if item.get_closest_marker("long") is not None:
-            item.add_marker(pytest.mark.skip(reason="long: `make sim` runs it"))
-
-
 def pytest_collection_finish() -> None:
     # Freeze the imported objects, so that the collection after each module skips them.
     gc.collect()
     gc.freeze()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    seconds = item.config.getoption("--seconds")
-    if seconds is not None and time.monotonic() > STARTED_S + seconds:
-        pytest.skip(f"{seconds:.0f} seconds are over")
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-MAY_SKIP_DIRECTLY = {"tests/conftest.py", "tests/kit/requirements.py", "tests/test_requirements.py"}
+MAY_SKIP_DIRECTLY = {"tests/kit/requirements.py", "tests/test_requirements.py"}
 DIRECT_SKIP = re.compile(r"pytest\.(skip|xfail)\b|mark\.skip|importorskip|SkipTest|from pytest import.*\bskip\b")
 SAMPLE_TESTS = """
 import pytest
@@ -46,21 +46,22 @@ def test_every_skip_goes_through_the_requirements_module() -> None:
     assert offenders == [], "use requires() or not_applicable() of tests/kit/requirements.py"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("allowed", "processes", "exit_code"),
+    ("allowed", "exit_code"),
     [
-        (None, 0, 0),
-        ("absent-program  # a reason\ngo:* python:absent_module", 0, 0),
-        ("absent-program  # python:absent_module\ngo:*", 1, 1),
+        (None, 0),
+        ("absent-program  # a reason\ngo:* python:absent_module", 0),
+        ("absent-program  # python:absent_module\ngo:*", 1),
     ],
 )
 def test_a_run_counts_missing_requirements_and_fails_on_one_that_is_not_allowed(
-    tmp_path: Path, allowed: str | None, processes: int, exit_code: int
+    tmp_path: Path, allowed: str | None, exit_code: int
 ) -> None:
     (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
     (tmp_path / "test_sample_module.py").write_text(SAMPLE_MODULE)
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-p", "no:cacheprovider"]
-    command += [f"--numprocesses={processes}", f"--rootdir={tmp_path}", str(tmp_path)]
+    command += [f"--rootdir={tmp_path}", str(tmp_path)]
     if allowed is not None:
         (tmp_path / "allowed").write_text(allowed)
         command.append(f"--allowed-skips={tmp_path / 'allowed'}")

@@ -14,11 +14,9 @@ This module is also the pytest plugin that lists the missing requirements at the
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import tempfile
-from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -34,8 +32,7 @@ from harness.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unava
 from harness.released import NotInClone
 from harness.slow_links import why_no_slow_links
 from harness.toolchains import NotBuilt
-
-_SKIP_REASON: Final = re.compile(r"Skipped: requires (\S+): (.*)", re.DOTALL)
+from tests.run.skips import missing_requirements
 
 
 @dataclass(frozen=True)
@@ -149,7 +146,7 @@ def _skip_on_missing_tool() -> Generator[None, None, None]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    # This runs after pytest has skipped the `long` tests and before it sets up fixtures.
+    # This runs before pytest sets up fixtures.
     if under_test().name == "etcd":
         if marker := item.get_closest_marker("dqlite_only"):
             not_applicable(marker.args[0] if marker.args else "the test is specific to dqlite_py")
@@ -163,26 +160,24 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]:
     """List the missing requirements, and fail the run if any of them is not allowed."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if reporter is not None and not hasattr(session.config, "workerinput"):
+    if reporter is not None:
         _report_missing(session, reporter)
     return (yield)
 
 
 def _report_missing(session: pytest.Session, reporter: pytest.TerminalReporter) -> None:
-    skipped = (str(report.longrepr[2]) for report in reporter.stats.get("skipped", ()))
-    missing = [match.groups() for text in skipped if (match := _SKIP_REASON.fullmatch(text))]
+    missing = missing_requirements(str(report.longrepr[2]) for report in reporter.stats.get("skipped", ()))
     if not missing:
         return
     allowed_file = session.config.getoption("--allowed-skips")
     patterns = ["*"] if allowed_file is None else allowed_patterns(allowed_file)
-    reasons = dict(missing)
     reporter.write_line("")
     reporter.section("skipped for missing requirements")
-    for name, count in sorted(Counter(name for name, _ in missing).items()):
-        is_allowed = _matches(name, patterns)
+    for one in missing:
+        is_allowed = _matches(one.name, patterns)
         verdict = "" if is_allowed else "NOT ALLOWED: "
-        reporter.write_line(f"{count:5}  {verdict}{name}: {reasons[name]}", red=not is_allowed)
-        if not is_allowed and session.exitstatus == pytest.ExitCode.OK:
+        reporter.write_line(f"{one.tests:5}  {verdict}{one.name}: {one.reason}", red=not is_allowed)
+        if not is_allowed and session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 

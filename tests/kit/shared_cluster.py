@@ -1,0 +1,40 @@
+"""A pytest plugin with one cluster for all tests that inject no fault and change no global setting."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+import pytest
+
+from harness.processes import Cluster
+
+_DATABASE_NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def _running_cluster() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        yield cluster.start()
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(_running_cluster: Cluster) -> Iterator[Cluster]:
+    """Three voters with default settings. Each test uses a database or key prefix of its own."""
+    pids = _running_cluster.pids()
+    yield _running_cluster
+    assert _running_cluster.pids() == pids, "a test of this module stopped or restarted a shared server"
+    for member in _running_cluster.members:
+        member.hang_up()  # a connection that a test opened would count as leaked
+
+
+@pytest.fixture
+def database_name() -> str:
+    """A name for a database that no other test uses."""
+    return f"shared{next(_DATABASE_NUMBERS)}"
+
+
+@pytest.fixture
+def shared_url(shared_cluster: Cluster, database_name: str) -> str:
+    """The driver's URL for a new database on the shared cluster."""
+    return f"dqlite://{','.join(shared_cluster.endpoints)}/{database_name}?create=true"

@@ -1,0 +1,95 @@
+"""Run the quick tests in several processes. Without options, run all of them."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from tests.run import changes, durations, shards
+from tests.run.events import Event
+from tests.run.levels import QUICK_LEVELS, TOOL_TESTS
+from tests.run.skips import missing_requirements
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+PROCESSES: Final = 4  # two per core on a small machine, since tests with servers wait half of the time
+MAX_PROCESSES: Final = 8  # each needs its own range of ports
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__)
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--level", choices=QUICK_LEVELS, help="run only the tests of this level")
+    scope.add_argument("--changed", action="store_true", help="run the tests for the changes since main")
+    scope.add_argument("--record", action="store_true", help=f"rewrite {durations.RECORD.name} if all tests pass")
+    parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
+    parser.add_argument("--processes", type=int, choices=range(1, MAX_PROCESSES + 1), default=PROCESSES)
+    parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
+    return parser.parse_args()
+
+
+def levels_by_file(files: Sequence[str], level: str | None, selection: changes.Selection) -> dict[str, Sequence[str]]:
+    """Return the files that the run collects, each with the levels that it runs of them."""
+    if level is None:
+        return dict.fromkeys(files, QUICK_LEVELS)
+    chosen = [file for file in files if file.startswith(selection.core)]
+    if level == "core":
+        chosen = [file for file in chosen if not file.startswith(TOOL_TESTS)]
+    whole = [file for file in files if file.startswith(selection.whole)]
+    return dict.fromkeys(chosen, (level,)) | dict.fromkeys(whole, QUICK_LEVELS)
+
+
+def summary(events: Sequence[Event], uncollected: Sequence[str], costs: durations.Costs, took_s: float) -> str:
+    """Return the counts of a run. The files that it did not collect count as they were recorded."""
+    outcomes = Counter(event.outcome for event in events)
+    left_out = sum(event.outcome == "deselected" and event.level in QUICK_LEVELS for event in events)
+    left_out += sum(cost.tests for file in uncollected for cost in costs.get(file, {}).values())
+    counts = ", ".join(f"{outcomes[outcome]:,} {outcome}" for outcome in ("passed", "failed", "skipped"))
+    text = f"{counts} in {took_s:.0f} s."
+    if left_out:
+        text += f" This run left out {'about ' * bool(uncollected)}{left_out:,} quick tests; `make test-all` runs all."
+    return text
+
+
+def main() -> int:
+    """Return 0 if tests ran and all passed, 1 if not, and 2 if no tests can be selected."""
+    arguments, started_s = parse_arguments(), time.monotonic()
+    level, selection = arguments.level, changes.Selection(core=("tests/",), whole=())
+    if arguments.changed:
+        try:
+            level, selection = "core", changes.select(ROOT, changes.changed_files(ROOT))
+        except changes.CannotSelect as error:
+            print(error, file=sys.stderr)
+            return 2
+        print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
+    files = [str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")]
+    costs, chosen = durations.load(), levels_by_file(files, level, selection)
+    expected_s = {file: durations.expected_s(costs, file, levels) for file, levels in chosen.items()}
+    groups = durations.distribute(expected_s, arguments.processes)
+    minutes = sum(expected_s.values()) / PROCESSES / 60
+    print(f"Running {len(chosen)} test files, which takes about {max(minutes, 1):.0f} min on two cores.", flush=True)
+    options = [f"--whole={path}" for path in selection.whole]
+    options += [f"--level={level}"] * bool(level) + ["--exitfirst"] * arguments.exitfirst
+    options += [f"--allowed-skips={arguments.allowed_skips}"] * bool(arguments.allowed_skips)
+    result = shards.run(ROOT, groups, options)
+    for missing in missing_requirements(event.skip_reason for event in result.events):
+        print(f"{missing.tests:5} skipped for {missing.name}: {missing.reason}")
+    uncollected = [file for file in files if file not in chosen]
+    print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
+    if not result.is_success or not any(event.outcome == "passed" for event in result.events):
+        print("The test run failed.")
+        return 1
+    if arguments.record:
+        durations.save(result.events)
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,91 @@
+"""A pytest plugin that assigns each test to a level, and deselects the levels that were not requested.
+
+- ``core`` is what ``make test`` runs: the tests in one process, and those with servers that have
+  the marker ``core``. They run with the first value of a parameter ``seed`` only, and a test with
+  the marker ``sampled`` runs with its first case only.
+- ``extended`` is what ``make test-all`` adds: the remaining seeds and cases, the other tests with
+  servers, the tests with the marker ``extended``, and those of jepsen/ and bench/.
+- ``long`` is what only ``--long`` and ``make release-check`` run: the tests with that marker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import pytest
+
+QUICK_LEVELS: Final = ("core", "extended")
+TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/")
+LEVEL: Final = pytest.StashKey[str]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--level", choices=QUICK_LEVELS, help="run only the quick tests of this level")
+    parser.addoption(
+        "--whole",
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="ignore --level for the tests whose path begins with PATH",
+    )
+    parser.addoption("--long", action="store_true", help="run the tests marked `long` too")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for marker in (
+        "process: starts real servers; `make test` leaves it out unless it is marked `core`",
+        "core: `make test` runs it although it starts servers",
+        "extended: `make test` leaves it out, and `make test-all` runs it",
+        "sampled: `make test` runs its first case, and `make test-all` the others",
+        "long: runs only with --long, as in `make release-check`",
+    ):
+        config.addinivalue_line("markers", marker)
+
+
+@pytest.hookimpl(tryfirst=True)  # the level of a case must not depend on -k or -m
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item, level in zip(items, _levels(items), strict=True):
+        item.stash[LEVEL] = level
+    config.hook.pytest_deselected(items=[item for item in items if not _is_requested(item)])
+    items[:] = filter(_is_requested, items)
+
+
+def _is_requested(item: pytest.Item) -> bool:
+    options = item.config.option
+    if item.stash[LEVEL] == "long":
+        return options.long
+    return options.level in (None, item.stash[LEVEL]) or item.nodeid.startswith(tuple(options.whole))
+
+
+def _levels(items: Sequence[pytest.Item]) -> Iterator[str]:
+    core_samples: set[tuple[str, str]] = set()
+    for item in items:
+        level = _declared_level(item)
+        if level == "core" and (sample := _sample_key(item)):
+            level = "extended" if sample in core_samples else "core"
+            core_samples.add(sample)
+        yield level
+
+
+def _declared_level(item: pytest.Item) -> str:
+    if item.get_closest_marker("long"):
+        return "long"
+    if item.nodeid.startswith(TOOL_TESTS):
+        return "extended"
+    # The closest marker decides, so that one test can differ from its module.
+    for marker in item.iter_markers():
+        if marker.name in QUICK_LEVELS:
+            return marker.name
+    return "extended" if item.get_closest_marker("process") else "core"
+
+
+def _sample_key(item: pytest.Item) -> tuple[str, str] | None:
+    """Return a key that is equal for the cases of which only the first is a core test, if any."""
+    function = item.nodeid.partition("[")[0]
+    if item.get_closest_marker("sampled"):
+        return function, ""
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    if "seed" not in parameters:
+        return None
+    return function, repr({name: value for name, value in parameters.items() if name != "seed"})

@@ -1,0 +1,85 @@
+"""``make release-check`` covers every long test, reports each result, and resumes."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.run import release
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    (tmp_path / ".gitignore").write_text("build/\n")
+    return tmp_path
+
+
+def checks(**commands):
+    """Return checks that note their name in build/started before they run a shell command."""
+    return {name: ["sh", "-c", f"echo {name} >>build/started; {command}"] for name, command in commands.items()}
+
+
+def started(checkout):
+    return (checkout / "build/started").read_text().split()
+
+
+def verdicts(capsys):
+    return dict(re.findall(r"^\| (\w) +\| (\w+(?: \w+)?) ", capsys.readouterr().out, re.MULTILINE))
+
+
+def test_a_failure_stops_no_other_check_and_only_it_is_repeated(checkout, capsys):
+    planned = checks(a="true", b="echo the cause; test -e build/mended", c="true")
+    assert release.main(checkout, planned, []) == 1
+    assert verdicts(capsys) == {"a": "passed", "b": "FAILED", "c": "passed"}
+    assert (checkout / "build/release-check/b.log").read_text() == "the cause\n"
+    (checkout / "build/mended").touch()
+    assert release.main(checkout, planned, []) == 0
+    assert started(checkout) == ["a", "b", "c", "b"]
+
+
+def test_an_interrupted_run_resumes_with_the_interrupted_check(checkout, capsys):
+    planned = checks(a="true", b="test -e build/resumed || { sleep 0.2; kill -INT $PPID; }", c="true")
+    assert release.main(checkout, planned, []) == 130
+    assert verdicts(capsys) == {"a": "passed", "b": "not run", "c": "not run"}
+    (checkout / "build/resumed").touch()
+    assert release.main(checkout, planned, []) == 0
+    assert started(checkout) == ["a", "b", "b", "c"]
+
+
+def test_a_changed_source_voids_the_results_but_a_new_report_does_not(checkout, capsys):
+    planned = checks(a="mkdir -p bench/results; date >bench/results/report.md")
+    assert release.main(checkout, planned, []) == 0
+    assert release.main(checkout, planned, ["--status"]) == 0
+    (checkout / "module.py").touch()
+    assert release.main(checkout, planned, ["--status"]) == 1
+    assert verdicts(capsys) == {"a": "not run"}
+    assert started(checkout) == ["a"]
+
+
+def test_a_check_during_which_the_sources_change_does_not_pass(checkout, capsys):
+    planned = checks(a="touch module.py", b="true")
+    assert release.main(checkout, planned, []) == 1
+    assert verdicts(capsys) == {"a": "not run", "b": "passed"}
+
+
+def test_checks_can_be_selected_by_name(checkout, capsys):
+    planned = checks(a="true", b="false")
+    assert release.main(checkout, planned, ["a"]) == 0
+    assert verdicts(capsys) == {"a": "passed", "b": "not run"}
+    with pytest.raises(SystemExit, match="2"):
+        release.main(checkout, planned, ["a", "misspelled"])
+
+
+def test_the_checks_cover_every_test_file_and_name_existing_targets():
+    planned = release.all_checks(ROOT)
+    arguments = {argument for command in planned.values() for argument in command}
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        assert "/".join(path.relative_to(ROOT).parts[:2]) in arguments
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(release.MAKE_TARGETS) <= set(targets)

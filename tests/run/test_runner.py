@@ -1,0 +1,125 @@
+"""The runner runs each quick test at exactly one level, and never passes a broken run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.run import durations, shards
+from tests.run.__main__ import summary
+from tests.run.events import Event
+
+ROOT = Path(__file__).resolve().parents[2]
+LEVELS = """
+import pytest
+
+def test_in_process(): pass
+@pytest.mark.extended
+def test_slow(): pass
+@pytest.mark.process
+def test_server(): pass
+@pytest.mark.process
+@pytest.mark.core
+def test_core_server(): pass
+@pytest.mark.core
+@pytest.mark.long
+def test_long(): assert False
+@pytest.mark.parametrize("seed", [pytest.param(9, marks=pytest.mark.long), 0, 1])
+@pytest.mark.parametrize("kind", "ab")
+def test_random(kind, seed): pass
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", "xy")
+def test_cases(case): pass
+"""
+CORE = {"cases[x]", "in_process", "core_server", "random[a-0]", "random[b-0]"}
+EXTENDED = {"cases[y]", "slow", "server", "random[a-1]", "random[b-1]"}
+PASSING = "def test_passing(): pass"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """A function that runs each of its modules in a process of its own."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+
+    def run_modules(*modules, options=()):
+        for number, text in enumerate(modules):
+            (tmp_path / f"test_{number}.py").write_text(text)
+        groups = [[f"test_{number}.py"] for number in range(len(modules))]
+        return shards.run(tmp_path, groups, ["-p", "tests.run.levels", "-p", "tests.run.events", *options])
+
+    return run_modules
+
+
+def names(result, outcome):
+    return {event.node_id.partition("::test_")[2] for event in result.events if event.outcome == outcome}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (["--level=core"], CORE),
+        (["--level=extended"], EXTENDED),
+        ([], CORE | EXTENDED),
+        (["--level=core", "--whole=test_0.py"], CORE | EXTENDED),
+    ],
+)
+def test_a_level_deselects_the_other_tests_and_skips_none(run, options, expected):
+    result = run(LEVELS, options=options)
+    assert result.is_success
+    assert names(result, "passed") == expected
+    assert names(result, "deselected") == (CORE | EXTENDED | {"long", "random[a-9]", "random[b-9]"}) - expected
+    assert names(result, "skipped") == set()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("module", "printed"),
+    [
+        ("def test_wrong(): assert 1 == 2", "assert 1 == 2"),
+        ("raise RuntimeError('at import')", "at import"),
+        ("import os\ndef test_crash(): os._exit(7)", "code 7"),
+        ("import os\ndef test_early_exit(): os._exit(0)", "before the end"),
+        ("import pytest\n@pytest.fixture\ndef f(): yield; 1 / 0\ndef test_teardown(f): pass", "ZeroDivisionError"),
+    ],
+)
+def test_a_failure_in_one_process_fails_the_run_and_is_printed(run, capsys, module, printed):
+    result = run(PASSING, module)
+    assert not result.is_success
+    assert names(result, "passed") == {"passing"}
+    assert printed in capsys.readouterr().out
+
+
+def test_the_first_failure_stops_the_other_processes_on_request(run):
+    waiting = """
+import time
+def test_waiting(request):
+    for _ in range(6000):
+        if request.config.option.events.with_name("stop").exists():
+            return
+        time.sleep(0.02)
+def test_later(): pass
+"""
+    result = run(waiting, "def test_wrong(): assert False", options=["--exitfirst"])
+    assert not result.is_success
+    assert (names(result, "passed"), names(result, "failed")) == ({"waiting"}, {"wrong"})
+
+
+def test_the_summary_counts_the_quick_tests_that_did_not_run(tmp_path):
+    record = tmp_path / "durations.csv"
+    recorded = [Event("other.py::a", "passed", level, 1.0) for level in ("core", "extended", "core")]
+    durations.save([*recorded, Event("other.py::b", "deselected", "long")], record)
+    events = [Event("a.py::a", "deselected", level) for level in ("extended", "long")]
+    assert "about 4 quick tests" in summary(events, ["other.py"], durations.load(record), 1.0)
+    assert durations.expected_s(durations.load(record), "other.py", ["core"]) == 2.0 + durations.COLLECTION_S
+
+
+def test_files_are_distributed_once_each_and_evenly():
+    duration_s_by_file = {f"tests/{number % 7}/test_{number}.py": float(number) for number in range(50)}
+    groups = durations.distribute(duration_s_by_file, 4)
+    assert sorted(file for group in groups for file in group) == sorted(duration_s_by_file)
+    totals_s = [sum(map(duration_s_by_file.get, group)) for group in groups]
+    assert len(totals_s) == 4
+    assert max(totals_s) - min(totals_s) <= 2
+    assert durations.distribute({"tests/test_only.py": 1.0}, 4) == [["tests/test_only.py"]]
