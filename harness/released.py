@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import compileall
 import io
-import os
 import shutil
 import subprocess
 import tempfile
@@ -16,13 +15,14 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from harness import REPOSITORY, toolchains
+
 FIRST = "26bb559"  # data format 1
 SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
 THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
 COMMITS = (FIRST, SECOND, THIRD)  # their data, backups and drivers work with the checkout
 PREVIOUS = COMMITS[-1]  # the only release that forms a cluster with the checkout
 OLDER = COMMITS[:-1]
-REPOSITORY = Path(__file__).resolve().parents[1]
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
 
@@ -32,8 +32,7 @@ class NotInClone(Exception):
 
 def source(commit: str = PREVIOUS) -> Path:
     """Return the directory that contains a release's ``dqlite_py``. Raises NotInClone."""
-    named = os.environ.get("DQLITE_PY_TEST_CACHE")
-    cache = Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
+    cache = toolchains.cache()
     place = cache / f"released-{commit}"
     if place.exists():
         return place

@@ -53,6 +53,7 @@ def test_a_snapshot_waits_while_too_many_others_are_open(member: ServerProcess) 
             assert sum(map(len, patient)) > len(VALUE)
 
 
+@pytest.mark.core
 def test_the_number_of_watchers_is_limited(member: ServerProcess) -> None:
     with member.client.watch(TIMEOUT_S) as watch:
         answers = [watch.watch_key(b"k") for _ in range(WATCHERS + 1)]

@@ -32,9 +32,9 @@ def request_large_responses(client: RawConnection, request: bytes = GET_BIG) -> 
         client.send(h2.data(one, request, end_stream=True))
 
 
-@pytest.mark.parametrize("request", [GET_BIG, LIST], ids=["key", "list"])
+@pytest.mark.parametrize("message", [GET_BIG, LIST], ids=["key", "list"])
 @pytest.mark.dqlite_only
-def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, request: bytes) -> None:
+def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, message: bytes) -> None:
     with (
         victim_server(tmp_path, tls=False) as (server, bystander),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,
@@ -42,7 +42,7 @@ def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, request: by
         for number in range(LISTED):
             server.client.put(b"l/%d" % number, bytes(BIG_BYTES))
         before_bytes = peak_bytes(server.pid)
-        request_large_responses(slow, request)
+        request_large_responses(slow, message)
         eventually(lambda: scrape(server).value("dqlite_client_held_back_total"), "it is held back")
         for number in range(20):
             bystander.once(number)

@@ -103,6 +103,7 @@ def test_a_long_range_is_stable_during_writes_and_checkpoints() -> None:
                 assert found.count == parts[-1].count == len(keys)
 
 
+@pytest.mark.core
 def test_a_large_watch_response_is_fragmented_on_request(member: ServerProcess) -> None:
     keys = [b"watched/%d" % number for number in range(KEYS)]
     for key in keys:

@@ -82,6 +82,7 @@ def end_of(channel: grpc.Channel, path: str, method: descriptor_pb2.MethodDescri
     return "OK"
 
 
+@pytest.mark.core
 def test_every_method_of_etcd_is_served(channel: grpc.Channel) -> None:
     described = methods(channel)
     assert len(described) == ETCDS_METHODS
@@ -90,6 +91,7 @@ def test_every_method_of_etcd_is_served(channel: grpc.Channel) -> None:
     assert unserved == {}
 
 
+@pytest.mark.core
 def test_every_method_except_range_stream_has_a_json_path(channel: grpc.Channel, member: ServerProcess) -> None:
     described = methods(channel)
     assert set(METHOD_BY_URL_PATH.values()) == set(described) - WITHOUT_PATH

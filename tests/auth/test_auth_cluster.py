@@ -152,6 +152,7 @@ def test_a_new_token_is_immediately_valid_on_every_member(clients: list[UserClie
         clients[number % 3].call(local, None, authorization=token)
 
 
+@pytest.mark.core
 def test_a_revocation_takes_effect_immediately_on_every_member(clients: list[UserClient], root: str) -> None:
     clients[0].call(add_user("bob", "x"), root)
     tokens = [client.log_in("bob", "x") for client in clients]
@@ -188,6 +189,7 @@ def test_each_watcher_is_authorized_separately(clients: list[UserClient], root: 
             assert answer.cancel_reason == f"rpc error: {reason}"
 
 
+@pytest.mark.core
 def test_a_watch_is_cancelled_when_its_read_permission_is_revoked(
     clients: list[UserClient], root: str, alice: str
 ) -> None:
@@ -243,6 +245,7 @@ def post(cluster: Cluster, number: int, path: str, body: Any, token: str = "") -
         return error.code, json.load(error)
 
 
+@pytest.mark.core
 def test_the_gateway_authenticates_by_the_authorization_header(cluster: Cluster, root: str) -> None:
     status, answer = post(cluster, 0, "kv/range", {"key": "YQ=="})
     assert (status, answer["message"]) == (400, EMPTY[1])

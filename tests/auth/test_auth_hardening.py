@@ -216,6 +216,7 @@ def test_a_revocation_aborts_a_dump(site: ServerWithUsers) -> None:
 
 
 # --- the audit log --------------------------------------------------------------------------------
+@pytest.mark.core
 def test_logins_are_audited_on_every_path(site: ServerWithUsers) -> None:
     site.add("visitor", "box")
     metrics = f"127.0.0.1:{site.server.address.metrics_port}"

@@ -61,6 +61,7 @@ def refusal(client: UserClient, request: Any, token: str | None = None, **metada
     return caught.value.text
 
 
+@pytest.mark.core
 def test_the_common_name_of_a_certificate_is_its_user(ca: Authority, cluster: Cluster) -> None:
     for member in cluster.members:
         with client_of(ca, member, "alice") as alice:
@@ -91,6 +92,7 @@ def test_a_token_takes_precedence_over_a_certificate(ca: Authority, cluster: Clu
         root.call(rpc.PutRequest(key=b"b"))
 
 
+@pytest.mark.core
 def test_a_jwt_has_etcds_claims_and_is_valid_on_every_member(ca: Authority, cluster: Cluster) -> None:
     with client_of(ca, cluster.members[0], "stranger") as client:
         token = client.log_in("alice", "wonder")

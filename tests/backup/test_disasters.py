@@ -146,6 +146,7 @@ def require_keys(client: UserClient, kept: ExpectedData) -> None:
     client.log_in("alice", "wonder")
 
 
+@pytest.mark.core
 def test_a_cluster_is_restored_after_losing_all_machines(tmp_path: Path) -> None:
     path = str(tmp_path / "last-night.zip")
     with Cluster(Dqlite(), 3, options=FAST_BCRYPT) as old:
@@ -183,6 +184,7 @@ def follower_of(cluster: Cluster, token: str) -> ServerProcess:
     raise AssertionError("all lead")
 
 
+@pytest.mark.core
 def test_an_accidentally_dropped_table_is_restored(tmp_path: Path) -> None:
     path = str(tmp_path / "saved.zip")
     with Cluster(Dqlite(), 1) as cluster:

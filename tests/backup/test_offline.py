@@ -46,6 +46,7 @@ def rows_in(path: str, name: str, query: str) -> list[tuple[object, ...]]:
         return list(connection.execute(query))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("size", "release"),
     [(1, ""), *(pytest.param(*case, marks=LONG) for case in ((3, ""), (1, FIRST), (1, SECOND), (1, THIRD)))],

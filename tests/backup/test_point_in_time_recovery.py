@@ -21,6 +21,7 @@ FILL = """WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i
 INSERT INTO t SELECT randomblob(1000000) FROM n"""
 
 
+@pytest.mark.core
 def test_a_past_moment_is_recovered(tmp_path: Path) -> None:
     place = tmp_path / "kept"
     flags = ("--snapshot-changes=500ms", f"--snapshot-dir={place}", "--snapshot-count=50")

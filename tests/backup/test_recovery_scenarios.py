@@ -85,6 +85,7 @@ def stop(member: ServerProcess) -> None:
     assert member.terminate() == 0
 
 
+@pytest.mark.core
 def test_an_encrypted_mirror_gets_the_last_changes_while_the_primary_fails(
     tmp_path: Path, operator: SnapshotCommands
 ) -> None:

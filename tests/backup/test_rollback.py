@@ -25,6 +25,7 @@ SERVICE_USER = 65534
 POD = b"/registry/pods/default/web"
 
 
+@pytest.mark.core
 def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path: Path) -> None:
     with Cluster(size=2) as cluster:
         first, second = cluster.start().members

@@ -241,6 +241,7 @@ def test_check_config_warns_about_an_unreachable_bucket(
     assert "Could not connect" in capsys.readouterr().err
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 def test_a_bucket_under_faults_matches_the_model(
     proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int

@@ -175,6 +175,7 @@ def test_snapshots_are_counted_for_each_purpose_and_member(tmp_path: Path) -> No
     assert pruned("--retention=1", "--name=b") == ["b-n1-8.zip"]
 
 
+@pytest.mark.core
 @pytest.mark.process
 def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(tmp_path: Path) -> None:
     lost = save_earlier(tmp_path, "scheduled-n1", time.time() - 3600)

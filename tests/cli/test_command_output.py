@@ -23,6 +23,7 @@ def test_a_full_disk_for_the_output_gives_one_line() -> None:
     assert b"No space left on device" in done.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("arguments", [["--help"], ["token", "--generate"], ["server", "--help"]])
 def test_a_closed_output_pipe_is_silent(arguments: list[str]) -> None:
     with subprocess.Popen(

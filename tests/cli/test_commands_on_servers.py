@@ -32,6 +32,7 @@ def rows(capsys: Any, *arguments: str, expected_code: int = 0) -> list[dict[str,
     return printed
 
 
+@pytest.mark.core
 def test_status_has_one_row_per_server_and_one_leader(cluster: Cluster, capsys) -> None:
     endpoints = ",".join(cluster.endpoints)
     found = rows(capsys, "status", "--endpoints", endpoints)
@@ -119,6 +120,7 @@ def test_member_list_prints_a_table(cluster: Cluster, capsys) -> None:
     assert "peer urls" in capsys.readouterr().out
 
 
+@pytest.mark.core
 def test_a_member_is_added_moved_and_removed(cluster: Cluster, capsys) -> None:
     # As when a dead machine is removed.
     dead = f"127.0.0.1:{next(free_ports())}"
@@ -194,6 +196,7 @@ def test_a_voter_is_not_promoted(cluster: Cluster, capsys) -> None:
     assert "voter" in capsys.readouterr().err
 
 
+@pytest.mark.core
 def test_leadership_moves_to_the_named_member(cluster: Cluster, capsys) -> None:
     before = cluster.wait_leader()
     (moved,) = rows(capsys, "leader", "move", "--endpoints", cluster.endpoints[0])

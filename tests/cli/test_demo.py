@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 DEMO = (sys.executable, "-m", "dqlite_py", "demo")
 
 
+@pytest.mark.core
 def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
     done = run(["env", f"TMPDIR={tmp_path}", *DEMO], timeout_s=80.0)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -168,6 +168,7 @@ def test_rows_are_not_committed_after_a_conflict_has_ended_their_transaction(ser
     assert sql(service, "ended", "-list", "SELECT count(*) FROM t").stdout == "0\n"
 
 
+@pytest.mark.core
 @pytest.mark.process
 def test_rows_are_written_while_their_pipe_stays_open(service: FakeSql) -> None:
     assert sql(service, "piped", "--create", "CREATE TABLE t (a)").returncode == 0

@@ -5,33 +5,23 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import count
 from pathlib import Path
 
 import pytest
 
 from dqlite_py import client
-from harness.processes import Cluster
 from tests.client.test_dbapi import *  # noqa: F403
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.requirements import not_applicable
 
 pytestmark = pytest.mark.process
-NUMBERS = count()
 ENDLESS = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
 
-@pytest.fixture(scope="module")
-def servers() -> Iterator[str]:
-    """The host list for the URL of a new cluster."""
-    with Cluster() as cluster:
-        yield ",".join(cluster.start().endpoints)
-
-
 @pytest.fixture(params=["sync", "asyncio"])
-def driver(request: pytest.FixtureRequest, servers: str) -> Iterator[Driver]:
+def driver(request: pytest.FixtureRequest, shared_url: str) -> Iterator[Driver]:
     """A driver with a database that only this test uses."""
-    opened = Driver(request.param, f"dqlite://{servers}/test{next(NUMBERS)}?create=true")
+    opened = Driver(request.param, shared_url)
     yield opened
     opened.close()
 
@@ -61,6 +51,7 @@ def test_a_writer_that_only_waited_gets_database_is_locked(driver: Driver, isola
     assert holder.execute("SELECT a FROM t").fetchall() == [("holder",), ("waiter",)]
 
 
+@pytest.mark.core
 def test_pipelined_transactions_behave_like_others(driver: Driver) -> None:
     first, second = driver.connect(pipelined=True), driver.connect(pipelined=True)
     first.execute("CREATE TABLE t (a INTEGER PRIMARY KEY)")
@@ -126,6 +117,7 @@ def test_restore_loads_a_large_database_from_a_connection_or_a_file(driver: Driv
     assert copy.execute("SELECT name FROM sqlite_master").fetchall() == [("other",)]
 
 
+@pytest.mark.core
 def test_a_serializable_transaction_conflicts_only_on_tables_that_it_has_read(driver: Driver) -> None:
     connection = driver.connect(isolation_level="SERIALIZABLE")
     other = driver.connect(autocommit=True)

@@ -7,13 +7,11 @@ warn.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 
 import pytest
 
 from harness.ports import free_ports
 from harness.processes import Cluster, run
-from harness.products import Dqlite
 
 pytestmark = pytest.mark.process
 
@@ -159,17 +157,13 @@ with node:
 """
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(Dqlite(), size=1) as running:
-        yield running.start()
-
-
 @pytest.mark.parametrize(
     "program", [BLOCKING, TRANSACTION, ASYNCIO, POOL], ids=["blocking", "transaction", "asyncio", "sqlalchemy"]
 )
-def test_parent_and_children_have_working_connections(cluster: Cluster, program: str) -> None:
-    url = f"dqlite://{cluster.members[0].address.client}/app{hash(program) % 10**6}"
+def test_parent_and_children_have_working_connections(
+    shared_cluster: Cluster, database_name: str, program: str
+) -> None:
+    url = f"dqlite://{shared_cluster.endpoints[0]}/{database_name}"
     done = run([sys.executable, "-c", START + program, url], timeout_s=60)
     assert done.returncode == 0, done.stdout + done.stderr
     assert not done.stderr

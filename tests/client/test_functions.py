@@ -50,6 +50,7 @@ def assert_same(real: Any, model: Any, *statements: str) -> None:
         assert run_step(real, Step(sql)) == run_step(model, Step(sql)), sql
 
 
+@pytest.mark.core
 def test_a_schema_with_functions_behaves_as_in_sqlite3_with_and_without_them(connect: Opener, tmp_path: Any) -> None:  # noqa: F811
     def open_model() -> Any:
         return closing(sqlite3.connect(tmp_path / "model", isolation_level=None))

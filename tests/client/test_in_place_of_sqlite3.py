@@ -123,6 +123,7 @@ def test_a_subclass_for_earlier_releases_receives_the_session(connect: Opener) -
         connect(factory=sqlite3.Connection)
 
 
+@pytest.mark.core
 def test_the_database_can_be_named_in_every_way(url: str) -> None:
     server, name = url.removesuffix("?create=true").rsplit("/", 1)
     for opened in (

@@ -25,12 +25,10 @@ Connect = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[str]:
+def servers(shared_cluster: Cluster) -> str:
     """The host list for a URL, starting with a follower."""
-    with Cluster(size=2) as cluster:
-        leader = cluster.start().wait_leader().address.client
-        others = [one for one in cluster.endpoints if one != leader]
-        yield ",".join([*others, leader])
+    leader = shared_cluster.wait_leader().address.client
+    return ",".join(sorted(shared_cluster.endpoints, key=lambda endpoint: endpoint == leader))
 
 
 @pytest.fixture(scope="module")
@@ -122,6 +120,7 @@ def test_an_interrupted_autocommit_write_has_no_effect(connect: Connect) -> None
         assert rows(connection) == []
 
 
+@pytest.mark.core
 def test_a_task_interrupts_the_statement_of_another(servers: str) -> None:
     async def scene() -> None:
         url = f"dqlite://{servers}/interrupt{next(NUMBERS)}?create=true"

@@ -22,6 +22,7 @@ async def connected(url: str, **settings: Any) -> None:
         pass
 
 
+@pytest.mark.core
 def test_certificates_and_passwords_are_presented_and_permissions_apply(tmp_path: Path, capsys: Any) -> None:
     ca = Authority(tmp_path / "pki")
     pair = ca.issue("application")

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from harness.processes import run
 
 
+@pytest.mark.extended
 def test_the_dialect_complies() -> None:
     # The asyncio dialect is built on the blocking one, so this covers both.
     command = [sys.executable, "-m", "tests.alchemy", "--asyncio", "--part"]

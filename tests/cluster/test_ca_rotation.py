@@ -64,6 +64,7 @@ def assert_rotated(cluster: Sequence[Machine], old: Path) -> None:
             assert not is_served(machine, old / "server")
 
 
+@pytest.mark.core
 def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(tmp_path: Path) -> None:
     with machines(tmp_path, 2, witness=True) as cluster, ExitStack() as stack:
         install(cluster)

@@ -85,6 +85,7 @@ def comes_back_without_its_data(lost: ServerProcess, other: ServerProcess) -> No
     assert member_id not in {f"{one.ID:x}" for one in other.client.members().members}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "order", [(2, 1, 0), *(pytest.param(order, marks=pytest.mark.long) for order in [(0, 2, 1), (1, 2, 0)])]
 )

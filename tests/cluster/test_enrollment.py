@@ -74,6 +74,7 @@ def test_two_clusters_with_one_token_have_different_cas(founder: Machine, tmp_pa
         assert not is_served(founder, other.certs / "client")
 
 
+@pytest.mark.core
 def test_a_joiner_obtains_the_ca_and_its_key(founder: Machine, tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (joiner,):
         assert joiner.provision(f"--server={joiner.url},{founder.url}") is None
@@ -100,6 +101,7 @@ def test_a_joiner_copies_a_derived_ca_that_it_cannot_reproduce(tmp_path: Path, m
         assert is_served(first, joiner.certs / "client")
 
 
+@pytest.mark.core
 def test_a_wrong_token_gets_nothing(founder: Machine, tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (joiner,):
         joiner.set_token(NEW_TOKEN)

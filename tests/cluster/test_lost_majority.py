@@ -58,6 +58,7 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, WriteOutcomes, int]:
     return survivor, writers.outcomes, revision
 
 
+@pytest.mark.core
 def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()

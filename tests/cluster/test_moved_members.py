@@ -43,6 +43,7 @@ def listed(cluster: Cluster, member: ServerProcess) -> list[str]:
     return next(list(one.peerURLs) for one in members if one.name == member.name)
 
 
+@pytest.mark.core
 def test_a_moved_member_rejoins_and_is_listed_at_its_new_address(cluster: Cluster) -> None:
     moved = cluster.members[2]
     moved.kill()

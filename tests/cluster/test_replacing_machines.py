@@ -27,6 +27,7 @@ def voters(machine: Machine, count: int) -> bool:
     return len(members) == count and not any(one["learner"] for one in members)
 
 
+@pytest.mark.core
 def test_the_cluster_of_the_manual_survives_the_loss_of_a_machine(tmp_path: Path) -> None:
     requires(ETCD, NETWORK_NAMESPACES)
     remove, grow = command_with("member remove n3"), command_with("--name n4")

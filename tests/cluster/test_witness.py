@@ -96,6 +96,7 @@ def test_nothing_is_lost_when_either_server_is_killed(site: WitnessCluster) -> N
     assert_same_hash(site.servers)
 
 
+@pytest.mark.core
 def test_a_lagging_server_catches_up_from_the_witness(site: WitnessCluster) -> None:
     leader = site.servers.wait_leader()
     (other,) = [member for member in site.servers.members if member is not leader]

@@ -117,6 +117,7 @@ def test_the_lock_of_a_killed_holder_passes_on_after_its_ttl(cluster: Cluster) -
         client.unlock(b"left/21")
 
 
+@pytest.mark.core
 def test_locks_and_elections_survive_a_leader_kill(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     one, two = (member for member in cluster.members if member is not leader)
@@ -222,6 +223,7 @@ def test_a_waiter_whose_lease_ends_gets_session_expired(cluster: Cluster) -> Non
             waiting.result(20)
 
 
+@pytest.mark.core
 def test_locks_work_through_the_json_gateway(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.members
     for lease in (0x61, 0x62):

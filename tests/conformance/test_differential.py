@@ -71,6 +71,7 @@ def put_fence(client: EtcdClient) -> int:
     return int(client.put(b"fence", b"").header.revision)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_response_matches_etcd(pair: tuple[Cluster, Cluster], seed: int) -> None:
     ours, theirs = pair

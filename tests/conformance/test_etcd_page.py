@@ -35,6 +35,7 @@ def alarms(client: EtcdClient) -> list[rpc.AlarmMember]:
     return list(client.call(rpc.AlarmRequest()).alarms)
 
 
+@pytest.mark.core
 def test_a_full_store_recovers_as_the_etcd_manual_describes(product: Product, tmp_path: Path) -> None:
     options = Options(extra=(f"--quota-backend-bytes={QUOTA_BYTES}",))
     with Cluster(product, 1, options=options, directory=tmp_path) as cluster:

@@ -224,6 +224,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.core
 def test_every_gateway_response_matches_etcd(clients: ClientPair) -> None:
     for number, (path, body) in enumerate(REQUESTS):
         if clients.version != OLDER_ETCD and "null" in body:

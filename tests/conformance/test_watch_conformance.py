@@ -178,6 +178,7 @@ SCENARIOS: list[Callable[[WatchScenario], None]] = [
 ]
 
 
+@pytest.mark.core
 def test_watch_scenarios_match_etcd(pair: tuple[Cluster, Cluster]) -> None:
     ours, theirs = pair
     for number, conversation in enumerate(SCENARIOS):

@@ -55,6 +55,7 @@ def first_results(site: Path, node: str) -> dict[str, str]:
     return {term: next(iter(pages), "") for term, pages in results.items()}
 
 
+@pytest.mark.extended
 def test_the_site_is_complete_self_contained_and_searchable(site: Path) -> None:
     """This is one test, because parallel test processes would each build the site."""
     assert remote_resources(site) == set()

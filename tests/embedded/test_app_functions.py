@@ -58,6 +58,7 @@ def connection(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
         yield opened
 
 
+@pytest.mark.core
 def test_queries_call_functions_in_python(connection: Any) -> None:
     connection.create_function("turned", 1, lambda text: text[::-1], deterministic=True)
     connection.create_aggregate("longest", 1, Longest)

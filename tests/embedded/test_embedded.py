@@ -32,6 +32,7 @@ def alone(tmp_path: Path) -> Iterator[dqlite_py.Node]:
         yield started
 
 
+@pytest.mark.core
 def test_a_node_behaves_like_sqlite3(alone: dqlite_py.Node) -> None:
     connection = alone.connect("app", create=True)
     with connection:
@@ -83,6 +84,7 @@ def test_connections_take_the_arguments_of_sqlite3(alone: dqlite_py.Node) -> Non
     connection.close()
 
 
+@pytest.mark.core
 def test_an_asyncio_connection_does_not_block_its_event_loop(alone: dqlite_py.Node) -> None:
     slow = """WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)
         SELECT * FROM n LIMIT 300000"""
@@ -120,6 +122,7 @@ def test_set_quota_changes_the_quota_of_a_database(alone: dqlite_py.Node) -> Non
     connection.close()
 
 
+@pytest.mark.core
 def test_sqlalchemy_accepts_in_process_connections(alone: dqlite_py.Node) -> None:
     alone.connect("app", create=True).close()
     engine = create_engine("dqlite://", creator=lambda: alone.connect("app", isolation_level="SERIALIZABLE"))
@@ -153,6 +156,7 @@ def test_local_reads_do_not_wait_for_the_member(alone: dqlite_py.Node) -> None:
         go_on.set()
 
 
+@pytest.mark.core
 def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(tmp_path: Path) -> None:
     first = node(tmp_path).start()
     joined = first._config.member.listen_client_urls[0]

@@ -12,6 +12,7 @@ from harness import starter
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.core
 def test_a_forked_server_has_output_signals_and_an_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KIT_STARTS", "forked")
     for name in ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE_PROCESS_START"):

@@ -159,6 +159,7 @@ async def ping_every(peer: H2Peer, seconds: float, count: int) -> int:
     return count
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("streams", "seconds", "answered"),
     [(True, 5.0, 50), (True, 4.9, 3), (False, 7_200.0, 10), (False, 7_199.0, 3), (False, 5.0, 3)],

@@ -52,6 +52,7 @@ def held_bytes(peer: H2Peer) -> int:
     return int(peer.transport.protocol.connection.sender.queued_bytes)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [100, 1_000, 50_000])
 def test_a_client_that_opens_no_window_makes_the_handler_wait(size: int) -> None:
     talker = StreamingMethod(1_000, size)

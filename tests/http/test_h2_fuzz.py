@@ -20,6 +20,7 @@ FOUND = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", range(8))
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_conversations_keep_every_invariant(kind: str, number: int) -> None:

@@ -31,6 +31,7 @@ def heads(kind: str) -> list[HeaderFields]:
     return many
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["long values", "long paths", "long names", "many fields"])
 def test_the_cache_of_heads_is_bounded(kind: str) -> None:
     reader = RequestHeadParser()

@@ -278,6 +278,7 @@ def peak_bytes(decoder: HeaderDecoder, block: bytes) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["references to one large entry", "empty literals", "entries"])
 def test_a_block_that_expands_takes_no_more_memory_than_the_limit_allows(kind: str) -> None:
     decoder = HeaderDecoder()

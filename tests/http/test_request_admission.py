@@ -140,6 +140,7 @@ async def connect(site: PortHarness) -> Client:
     return client
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("count", "size_bytes"), [(40, LARGE_BYTES), (120, 50_000), (400, 12_000)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_burst_larger_than_the_budget_waits_and_succeeds(kind: str, count: int, size_bytes: int) -> None:

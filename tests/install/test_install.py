@@ -126,6 +126,7 @@ def test_invalid_arguments_are_refused_in_one_line(words: tuple[str, ...], text:
     assert text in done.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "urls",
     [
@@ -153,6 +154,7 @@ def test_a_newer_python_is_found_beside_an_old_python3(tmp_path: Path) -> None:
     assert f"+ {os.path.realpath(sys.executable)} -I -m venv" in done.stdout, done
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("setting", "extra"),
     [
@@ -249,6 +251,7 @@ def test_the_sandbox_does_not_hide_an_sql_extension() -> None:
     assert "ProtectHome=read-only\n" in unit(*FIRST, f"--sql-extension=/opt/first.so,{HOME}/ann/vec0")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "setting",
     [
@@ -268,6 +271,7 @@ def test_the_sandbox_does_not_hide_a_file_in_a_list_setting(setting: str, tmp_pa
     assert "ProtectHome=read-only\n" in done.stdout, done
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "shown"), [("edge-1", "edge-1"), ('a"$b', "NAME")])
 def test_the_uninstaller_names_the_member_and_not_the_host(name: str, shown: str) -> None:
     assert f"'dqlite-py member remove {shown}'" in install(*FIRST, "--name", name).stdout
@@ -410,6 +414,7 @@ def test_settings_can_be_checked_without_a_start(
     assert not any(tmp_path.iterdir())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("source", "package"),
     [

@@ -240,6 +240,7 @@ def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: Stoppe
         assert after.get(file) == before.get(file) or (damage.after_replay and file.startswith("raft/")), file
 
 
+@pytest.mark.core
 def test_the_undamaged_copy_starts_with_all_data(site: StoppedServer) -> None:
     site.restore()
     site.server.start()

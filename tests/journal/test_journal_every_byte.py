@@ -180,6 +180,7 @@ def torn(seed: int) -> tuple[SimulatedDisk, ExpectedLog, ExpectedLog]:
     return log.disk, before, after
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("step", [pytest.param(31, id="sampled"), EVERYTHING])
 def test_a_flipped_byte_next_to_a_torn_batch_loses_nothing_acknowledged(seed: int, step: int) -> None:

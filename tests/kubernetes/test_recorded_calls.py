@@ -9,6 +9,7 @@ from harness.products import under_test
 from tests.kubernetes.replay import Replayer, read_recorded_calls
 
 
+@pytest.mark.core
 @pytest.mark.process
 def test_replayed_calls_get_etcds_responses() -> None:
     recorded = read_recorded_calls()

@@ -72,6 +72,7 @@ class BusyClient:
         self._thread.join()
 
 
+@pytest.mark.core
 def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) -> None:
     first, second, third = cluster.members
     fill_and_empty(second)

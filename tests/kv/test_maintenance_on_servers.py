@@ -67,6 +67,7 @@ def into_the_file(member: ServerProcess) -> None:
     eventually(written, "a checkpoint", 30.0)
 
 
+@pytest.mark.core
 def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compared: Cluster) -> None:
     member = next(m for m in compared.members if m is not compared.wait_leader())
     into_the_file(member)

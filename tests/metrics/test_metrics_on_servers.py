@@ -128,6 +128,7 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     return next(member for member in cluster.members if member is not leader)
 
 
+@pytest.mark.core
 def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
@@ -155,6 +156,7 @@ def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, foll
     MOVED.update((promoted, "etcd_network_known_peers", "os_fd_limit"))
 
 
+@pytest.mark.core
 def test_request_metrics(leader: ServerProcess, follower: ServerProcess) -> None:
     before, there = scrape(leader), scrape(follower)
     client = leader.client

@@ -68,6 +68,7 @@ def _run_with_stand_in(seed: int, steps: int) -> Counter[str]:
     return simulation.count + Counter({"stood in": len(led)})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seeds", [range(8), range(8, 16)], ids=str)
 def test_safety_holds_with_a_witness(seeds: range) -> None:
     total: Counter[str] = Counter()

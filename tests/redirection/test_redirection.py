@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import sqlite3
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -14,7 +13,6 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.redirection.files import PLACEHOLDER, create_placeholder
-from harness.processes import Cluster
 from tests.kit.requirements import MOUNTS, require_module
 from tests.redirection.conftest import Programs
 
@@ -138,15 +136,9 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(size=1) as started:
-        yield started.start()
-
-
 @pytest.fixture
-def url(cluster: Cluster, request: pytest.FixtureRequest, programs: Programs) -> str:
-    programs.databases["app.db"] = f"dqlite://{cluster.endpoints[0]}/{request.function.__name__[5:40]}?create=true"
+def url(shared_url: str, programs: Programs) -> str:
+    programs.databases["app.db"] = shared_url
     return programs.databases["app.db"]
 
 
@@ -161,6 +153,7 @@ def assert_placeholder(path: Path) -> None:
     assert path.read_bytes() == PLACEHOLDER
 
 
+@pytest.mark.core
 def test_every_name_of_the_file_is_redirected_and_no_other_file(programs: Programs, url: str, tmp_path: Path) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text("IS_USERS_OWN = True")

@@ -62,6 +62,7 @@ def test_acknowledged_writes_survive_the_kill_of_any_member(cluster: Cluster) ->
     check_everything(cluster, rounds)
 
 
+@pytest.mark.core
 def test_acknowledged_writes_survive_the_kill_of_all_members_at_once(cluster: Cluster) -> None:
     choose = random.Random(SEED)
     rounds = []

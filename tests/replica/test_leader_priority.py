@@ -103,6 +103,7 @@ def test_priority_zero_leads_if_no_other_server_is_up_to_date(tmp_path: Path) ->
     run_with(tmp_path, (1, 1, 0), scene)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["isolated", "half-partitioned", "slow log", "full", "damaged", "overloaded"])
 def test_an_unhealthy_server_receives_leadership_only_after_it_recovers(tmp_path: Path, fault: str) -> None:
     async def scene(cluster: SimCluster) -> None:

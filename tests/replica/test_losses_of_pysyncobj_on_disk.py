@@ -70,6 +70,7 @@ def compact_with_cut(folder: Path, number: int | None) -> list[str]:
     return done
 
 
+@pytest.mark.extended
 def test_p4_power_lost_anywhere_in_a_compaction_keeps_every_entry(tmp_path: Path) -> None:
     """In pysyncobj, compaction empties the journal and rewrites it in place.
 

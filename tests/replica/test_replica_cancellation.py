@@ -96,6 +96,7 @@ def test_a_cancelled_commit_write_may_start_a_new_segment(tmp_path: Path, monkey
     run_scenario(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("after_s", [0.15, 0.35, 0.55, 0.75, 0.95])
 def test_the_next_trim_completes_a_cancelled_one(tmp_path: Path, after_s: float) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -23,6 +23,7 @@ from tests.kit.simulation.scenarios import (
 from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["app-1.2", "my.app", "a-1.sqlite"])
 def test_a_database_with_a_dot_in_its_name_survives_a_restart(tmp_path: Path, name: str) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -69,6 +69,7 @@ def play_cut(folder: Path, cut: int) -> None:
     run_scenario(folder, scene, seed=cut, limits=limits)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cut", range(1, LAST, 60))
 def test_a_member_recovers_from_a_power_cut_while_joining(tmp_path: Path, cut: int) -> None:
     play_cut(tmp_path, cut)

@@ -204,6 +204,7 @@ def test_damage_is_detected_after_the_checksum_file_was_damaged(tmp_path: Any) -
     run_scenario(tmp_path, scene, limits=QUIET)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
 def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(tmp_path: Any, limits: ReplicaLimits) -> None:
     """The result is like a torn checkpoint, or the damaged file, which is detected again."""
@@ -387,6 +388,7 @@ def test_a_missing_or_invalid_file_is_repaired(tmp_path: Any, offset: int | None
     run_scenario(tmp_path, scene, limits=limits)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
 @pytest.mark.parametrize("offset", [None, 17])
 @pytest.mark.parametrize("size", [1, 2])

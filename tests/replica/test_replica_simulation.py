@@ -184,6 +184,7 @@ def simulate(seed: int, folder: Path, duration_s: float) -> tuple[RunResults, li
     return run_virtual(lambda: _run(seed, folder, duration_s), limit_s=duration_s * 4 + 300)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.long), 2, pytest.param(3, marks=pytest.mark.long)])
 def test_nothing_acknowledged_is_lost_and_no_read_is_stale(tmp_path: Path, seed: int) -> None:
     course, _ = simulate(seed, tmp_path / "run", 30.0)
@@ -192,6 +193,7 @@ def test_nothing_acknowledged_is_lost_and_no_read_is_stale(tmp_path: Path, seed:
     assert course.reads
 
 
+@pytest.mark.extended
 def test_a_seed_reproduces_the_same_trace(tmp_path: Path) -> None:
     first, first_events = simulate(11, tmp_path / "first", 12.0)
     second, second_events = simulate(11, tmp_path / "second", 12.0)

@@ -64,6 +64,7 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Pat
     run_scenario(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("after", range(0, 24, 3))
 def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(tmp_path: Path, after: int) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -48,6 +48,7 @@ def ports() -> Iterator[int]:
     return free_ports()
 
 
+@pytest.mark.core
 def test_a_server_accepts_a_typical_etcd_command_line(tmp_path: Path, ports: Iterator[int]) -> None:
     http_port, log = next(ports), tmp_path / "log.json"
     flags = (

@@ -68,6 +68,7 @@ def managed(server: ServerProcess, address: str, **more: str) -> list[str]:
     return ["/usr/bin/env", *given, *server.command]
 
 
+@pytest.mark.core
 def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(cluster: Cluster, manager: FakeSystemd) -> None:
     server = cluster.members[0]
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="400000"))

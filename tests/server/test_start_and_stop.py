@@ -52,6 +52,7 @@ def command_with(server: ServerProcess, **flags: str) -> list[str]:
     return changed
 
 
+@pytest.mark.core
 def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start(wait=False)
@@ -101,6 +102,7 @@ def test_a_wrong_token_is_refused(cluster: Cluster) -> None:
     assert len(first.client.members().members) == len(cluster.members)
 
 
+@pytest.mark.core
 def test_a_data_directory_in_use_is_refused(cluster: Cluster) -> None:
     first, second, _ = cluster.members
     first.start()

@@ -25,6 +25,7 @@ SLOW_INSTALL_S = 20.0
 BUSY_DATABASES, DATABASES_MAX = 5, 25
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", STEPS)
 def test_a_step_finishes_under_catalog_churn(tmp_path: Path, step: str) -> None:
     assert run(1, tmp_path, (step,))[step] == 1

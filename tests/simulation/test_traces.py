@@ -29,6 +29,7 @@ def assert_same_trace(*arguments: str) -> None:
         assert one == other, "\n".join(["the traces diverge after:", *first[max(0, number - 10) : number]])
 
 
+@pytest.mark.extended
 def test_a_seed_has_the_same_trace_in_two_processes() -> None:
     assert_same_trace("cluster", "44120", "--virtual-seconds=6", "--operations=150")
 

@@ -232,6 +232,7 @@ def test_databases_are_created_and_dropped_by_name(client: SqlClient) -> None:
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief", if_exists=True))
 
 
+@pytest.mark.core
 def test_a_backup_is_a_sqlite_file_with_its_checksum(client: SqlClient) -> None:
     chunks = list(client.stream("Backup", pb.BackupRequest(database=NAME)))
     data = b"".join(chunk.data for chunk in chunks)
@@ -239,6 +240,7 @@ def test_a_backup_is_a_sqlite_file_with_its_checksum(client: SqlClient) -> None:
     assert chunks[-1].sha256 == sha256(data).digest()
 
 
+@pytest.mark.core
 def test_an_idempotency_key_deduplicates_and_must_start_with_a_version(client: SqlClient) -> None:
     (listed,) = [one for one in client.call("ListDatabases", pb.ListDatabasesRequest()).databases if one.name == NAME]
     key, insert = f"{listed.version}:mine", "INSERT INTO item(b) VALUES('once')"
@@ -264,6 +266,7 @@ def test_a_client_can_roll_back_its_transaction(client: SqlClient) -> None:
     assert client.query(NAME, "SELECT count(*) FROM item WHERE a = 0.25") == [0]
 
 
+@pytest.mark.core
 def test_several_queries_see_one_snapshot(client: SqlClient) -> None:
     named = dict(zip("abcd", VALUES, strict=True))
     more = [statement("SELECT ?, ?, ?, ?", VALUES), statement("SELECT :a, :b, :c, :d", named)]

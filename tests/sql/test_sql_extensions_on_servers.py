@@ -50,6 +50,7 @@ def file_with_another_vec_length(path):
     return str(path)
 
 
+@pytest.mark.core
 def test_a_vector_table_survives_backup_restore_and_dump_and_stays_out_of_the_feed(tmp_path):
     with (
         embedded_node(tmp_path / "data", sql_extension=[vec_path()]) as node,

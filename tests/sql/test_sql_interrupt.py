@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from queue import Queue
@@ -20,18 +19,16 @@ from tests.sql.test_sql_limits import ENDLESS
 
 pytestmark = pytest.mark.process
 
-NAME = "app"
+NAME = "interrupted"
 READS = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT count(*) FROM r"
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(size=2) as members:
-        members.start()
-        with closing(SqlClient(members.endpoints[0])) as client:
-            client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
-            assert not client.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
-        yield members
+def cluster(shared_cluster: Cluster) -> Cluster:
+    with closing(SqlClient(shared_cluster.endpoints[0])) as client:
+        client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
+        assert not client.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
+    return shared_cluster
 
 
 def interrupted(clients: list[SqlClient], key: str, running: Future[Any]) -> Any:

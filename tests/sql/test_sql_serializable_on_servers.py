@@ -25,8 +25,8 @@ def on_call(client: SqlClient, table: str) -> tuple[int, pb.Read]:
     return plain(answer.rows[0]), pb.Read(version=answer.version, tables=answer.tables.names)
 
 
-def test_write_skew_is_prevented_per_table() -> None:
-    with Cluster(size=1) as cluster, closing(SqlClient(cluster.start().endpoints[0])) as client:
+def test_write_skew_is_prevented_per_table(shared_cluster: Cluster) -> None:
+    with closing(SqlClient(shared_cluster.endpoints[0])) as client:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
         for table in TABLES:
             made = client.execute(

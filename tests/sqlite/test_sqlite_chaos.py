@@ -160,6 +160,7 @@ class Chaos:
             assert self.leader.database.read(database_problems) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("page_size", [512, 4096])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_members_stay_equal_through_chaos(tmp_path: Path, page_size: int, seed: int) -> None:

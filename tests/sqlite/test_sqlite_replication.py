@@ -55,6 +55,7 @@ def run_workload(folder: Path, page_size: int, seed: int, batches: int) -> None:
     assert (folder / "leader.sqlite").read_bytes() == (folder / "follower.sqlite").read_bytes()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
 def test_random_workload_gives_equal_bytes(tmp_path: Path, page_size: int) -> None:
     run_workload(tmp_path, page_size, seed=page_size, batches=120)

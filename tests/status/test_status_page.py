@@ -90,6 +90,7 @@ def request_json(
             return error.code, json.load(error)
 
 
+@pytest.mark.core
 def test_the_status_page_coexists_with_the_other_pages_of_the_port(server: ServerProcess) -> None:
     for path in ("/", "/status", "/metrics", "/health", "/livez", "/readyz", "/version"):
         assert page(server, path)[0] == 200, path

@@ -56,6 +56,7 @@ def logged(member: ServerProcess, text: str) -> None:
     eventually(lambda: text.encode() in member.log(), f"{text!r} in the log of {member.name}")
 
 
+@pytest.mark.core
 def test_writes_through_any_member_reach_all_members(cluster: Cluster) -> None:
     for member in cluster.members:
         member.client.put(member.name.encode(), b"v")
@@ -164,6 +165,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(cluster: Cluster, 
     cluster.wait_same_revision()
 
 
+@pytest.mark.core
 @pytest.mark.requires(ETCD)
 def test_etcdctl_works_with_its_flags(cluster: Cluster, ca: Authority) -> None:
     pair = ca.issue("etcdctl")

@@ -287,6 +287,7 @@ def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authori
                     try:
                         await echo_line(port, client)
                     except (ssl.SSLError, ConnectionError):
+                        gc.collect()  # the event loop leaves an aborted handshake in a reference cycle
                         continue
                     break
 

@@ -60,6 +60,7 @@ def saved(etcd: ServerProcess, tmp_path_factory: pytest.TempPathFactory) -> Path
     return path
 
 
+@pytest.mark.core
 def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> None:
     assert main(["import", "etcd", str(saved), str(tmp_path / "out.zip")]) == 0
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
@@ -92,6 +93,7 @@ def test_import_from_a_running_server_matches_import_from_a_file(etcd, saved, tm
     assert len(kept[0]) > 150
 
 
+@pytest.mark.core
 def test_etcd_restores_an_export_of_its_own_data(etcd, saved, tmp_path) -> None:
     there, back = tmp_path / "there.zip", tmp_path / "back.db"
     assert main(["import", "etcd", str(saved), str(there)]) == 0

@@ -77,6 +77,7 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
     return number
 
 
+@pytest.mark.core
 def test_a_rolling_upgrade_and_one_downgrade_lose_no_write() -> None:
     released = released_server()
     upgrade_while_writing(released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)])

@@ -83,6 +83,7 @@ def keep_alive(client: EtcdClient, lease_id: int) -> int:
         return 0
 
 
+@pytest.mark.core
 def test_a_lease_renewed_through_a_follower_outlives_the_leader(cluster: Cluster) -> None:
     leader, others = leader_and_others(cluster)
     client = others[0].client

@@ -174,6 +174,7 @@ class WatchScenario:
         return sum(model.events for model in models), sum(model.progress for model in models)
 
 
+@pytest.mark.extended
 @settings(
     max_examples=STORIES,
     deadline=None,

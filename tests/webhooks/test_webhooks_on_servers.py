@@ -25,7 +25,7 @@ from harness.recovery import roll_back, save
 from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import MOUNTS, requires
 
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.dqlite_only]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 SECRET = "whsec_" + base64.b64encode(b"a secret of at least 24 bytes").decode()
 
@@ -102,6 +102,7 @@ def wait_for_state(member: ServerProcess, state: str) -> None:
     eventually(lambda: scrape(member).of("dqlite_webhooks", state=state) == 1, f"the state {state}")
 
 
+@pytest.mark.core
 def test_a_wrong_secret_shows_in_status_and_metrics_until_it_is_replaced(receiver: Receiver) -> None:
     with Cluster(size=1) as cluster:
         (member,) = cluster.start().members
@@ -120,6 +121,7 @@ def test_a_wrong_secret_shows_in_status_and_metrics_until_it_is_replaced(receive
         assert not [text for text in (SECRET, generated, "hush") if text.encode() in member.log()]
 
 
+@pytest.mark.long
 def test_a_restored_database_is_announced_and_a_restored_cluster_is_silent(tmp_path: Path, receiver: Receiver) -> None:
     with Cluster(size=1) as cluster:
         (member,) = cluster.start().members
@@ -141,6 +143,7 @@ def test_a_restored_database_is_announced_and_a_restored_cluster_is_silent(tmp_p
         receiver.wait_for(*before, "reset", 3)
 
 
+@pytest.mark.long
 def test_a_backlog_is_delivered_while_the_disk_is_full(tmp_path: Path, receiver: Receiver) -> None:
     requires(MOUNTS)
     (disk := tmp_path / "disk").mkdir()
@@ -166,6 +169,7 @@ def test_a_backlog_is_delivered_while_the_disk_is_full(tmp_path: Path, receiver:
         run(["umount", "--lazy", str(disk)])
 
 
+@pytest.mark.long
 def test_a_released_leader_continues_the_delivery(receiver: Receiver) -> None:
     with Cluster(CURRENT_SERVER, 2) as cluster:
         new, old = cluster.members

@@ -33,6 +33,7 @@ def codes(batch_result):
     return [error and error["code"] for error in batch_result["step_errors"]]
 
 
+@pytest.mark.core
 def test_the_url_names_the_database_and_the_default_is_created(follower, database, stream):
     assert [send_request(follower, path).status for path in ("/v2", "/v3", "/v3-protobuf")] == [200, 200, 404]
     assert HranaStream([follower]).rows("SELECT count(*) FROM sqlite_schema") == [(0,)]
@@ -43,6 +44,7 @@ def test_the_url_names_the_database_and_the_default_is_created(follower, databas
     assert send_request(follower, "/hrana/v2/pipeline/x", {}).json()["code"] == "NOT_FOUND"
 
 
+@pytest.mark.core
 def test_values_and_parameters_keep_their_types(stream):
     values = (None, -(2**63), 2**63 - 1, 0.1, 2.0, 'é"\n\u2028😀', b"", b"\xff\x00")
     (row,) = stream.rows(f"SELECT {', '.join('?' * len(values))}", values)
@@ -72,6 +74,7 @@ def test_a_pipeline_continues_after_an_error_and_reports_sqlite_codes(stream):
     assert stream.pipeline(CLOSE, execute("SELECT 1"))[1]["error"]["code"] == "STREAM_CLOSED"
 
 
+@pytest.mark.core
 def test_transactions_follow_sqlite(cluster, database, stream):
     other = HranaStream(cluster.endpoints, database)
     assert [stream.error_code(sql) for sql in ("COMMIT", "ROLLBACK")] == ["SQLITE_ERROR"] * 2
@@ -92,6 +95,7 @@ def test_transactions_follow_sqlite(cluster, database, stream):
     assert len(other.rows(NAMES)) == 4
 
 
+@pytest.mark.core
 def test_a_batch_evaluates_its_conditions(stream):
     ok, error = {"type": "ok", "step": 0}, {"type": "error", "step": 1}
     conditions = [
@@ -187,6 +191,7 @@ def test_a_stream_continues_while_its_cursor_is_unread(follower, database, strea
         assert len(response.readlines()) == 3002
 
 
+@pytest.mark.core
 def test_a_baton_is_used_once_and_only_for_its_database(cluster, stream):
     elsewhere = HranaStream(cluster.endpoints)
     for elsewhere.baton in (stream.baton, "", "é", "A" * 120):

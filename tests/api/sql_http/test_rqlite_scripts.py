@@ -61,6 +61,7 @@ def test_a_transaction_left_open_reports_its_writes_as_lost(send: Send) -> None:
     assert column(send) == [1, 2, 3, 4]
 
 
+@pytest.mark.core
 def test_a_plain_script_with_a_transaction_stops_at_its_first_error(send: Send) -> None:
     (result,) = send("execute", b"BEGIN; DELETE FROM t; nonsense; COMMIT;").results
     assert "syntax error" in result["error"]

@@ -177,6 +177,7 @@ def test_pragma_and_vacuum_may_appear_among_other_statements(server: str) -> Non
     assert send_request(server, "/db/execute", ["PRAGMA change_log=OFF"]).results == [{}]
 
 
+@pytest.mark.core
 def test_one_request_reads_and_writes(server: str) -> None:
     body = [
         "CREATE TABLE mixed(a)",
@@ -210,6 +211,7 @@ def test_etcds_keys_can_be_queried(server: str) -> None:
     assert "error" in send_request(server, "/db/execute?database=etcd", ["DELETE FROM kv"]).text
 
 
+@pytest.mark.core
 def test_a_large_result_is_streamed_in_chunks(server: str) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100000)"
     response = query(server, f"{numbers} SELECT i, 'some text' AS t FROM n", "timings")
@@ -246,6 +248,7 @@ def test_foreign_keys_are_enforced_only_on_request(server: str) -> None:
     assert "error" not in send_request(server, "/db/execute?foreign_keys=on", body[1:]).results[0]
 
 
+@pytest.mark.core
 def test_a_dump_is_loaded_and_a_backup_is_downloaded(server: str, tmp_path: Path) -> None:
     with closing(sqlite3.connect(":memory:")) as old:
         old.execute("CREATE TABLE note(text)")
@@ -262,6 +265,7 @@ def test_a_dump_is_loaded_and_a_backup_is_downloaded(server: str, tmp_path: Path
         assert copy.execute("SELECT * FROM note").fetchall() == [("a;b",)]
 
 
+@pytest.mark.core
 def test_clients_find_the_leader(server: str) -> None:
     status, nodes = send_request(server, "/status").json(), send_request(server, "/nodes").json()
     ((name, node),) = nodes.items()
@@ -336,6 +340,7 @@ def test_cross_origin_requests_are_refused(server: str) -> None:
         assert send_request(server, "/db/execute", write, Origin=own, Content_Type=FORM).status == 200
 
 
+@pytest.mark.core
 def test_permissions_apply_to_http_requests(server: str, capsys: pytest.CaptureFixture[str]) -> None:
     send_request(server, "/db/execute", ["CREATE TABLE secret(a)"])
     with UserClient(server) as users:

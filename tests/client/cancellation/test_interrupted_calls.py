@@ -84,6 +84,7 @@ def test_a_timeout_while_a_large_statement_is_sent_aborts_the_transaction(server
     assert connection.execute("SELECT a FROM t").fetchall() == []
 
 
+@pytest.mark.core
 def test_an_interrupted_commit_is_completed_by_the_next_one(server, url, connection):
     connection.execute("INSERT INTO t VALUES (1)")
     with timing_out(server):

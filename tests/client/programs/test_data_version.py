@@ -19,10 +19,10 @@ SPELLINGS = (
 
 
 @pytest.mark.parametrize("isolation_level", [None, "DEFERRED"])
-def test_data_version_changes_only_with_commits_by_other_connections(url, isolation_level):
+def test_data_version_changes_only_with_commits_by_other_connections(shared_url, isolation_level):
     with (
-        closing(dqlite_py.connect(url, isolation_level=isolation_level)) as mine,
-        closing(dqlite_py.connect(url)) as other,
+        closing(dqlite_py.connect(shared_url, isolation_level=isolation_level)) as mine,
+        closing(dqlite_py.connect(shared_url)) as other,
     ):
 
         def version():

@@ -76,8 +76,9 @@ def shell(cluster, url, *words, typed=""):
 
 
 @pytest.mark.parametrize("name", [*PORTABLE, *SQLITE_ONLY])
-def test_a_dump_recreates_the_database(url, name):
-    with closing(dqlite_py.connect(url)) as source, closing(dqlite_py.connect(url.replace("?", "copy?"))) as target:
+def test_a_dump_recreates_the_database(shared_url, name):
+    copy_url = shared_url.replace("?", "copy?")
+    with closing(dqlite_py.connect(shared_url)) as source, closing(dqlite_py.connect(copy_url)) as target:
         source.executescript({**PORTABLE, **SQLITE_ONLY}[name])
         expected = contents(source, WORDS)
         script = "\n".join(source.iterdump())
@@ -96,14 +97,15 @@ def test_a_dump_recreates_the_database(url, name):
             assert_same(contents(target, WORDS), expected)
 
 
-def test_a_dump_keeps_settings_statistics_languages_and_invalid_text(url):
+@pytest.mark.core
+def test_a_dump_keeps_settings_statistics_languages_and_invalid_text(shared_url):
     questions = (
         "SELECT * FROM search_config ORDER BY k",
         "SELECT * FROM sqlite_stat1 WHERE tbl = 'fruit'",
         "SELECT docid FROM old WHERE old MATCH 'fig' AND language = 3",
         "SELECT typeof(name), hex(name) FROM fruit",
     )
-    with closing(dqlite_py.connect(url)) as source:
+    with closing(dqlite_py.connect(shared_url)) as source:
         source.executescript(f"""{FRUIT} INSERT INTO fruit VALUES (CAST(x'ff41' AS TEXT));
             CREATE VIRTUAL TABLE search USING fts5(name);
             INSERT INTO search(search, rank) VALUES ('rank', 'bm25(7.0)');
@@ -114,8 +116,8 @@ def test_a_dump_keeps_settings_statistics_languages_and_invalid_text(url):
                 assert copy.execute(sql).fetchall() == source.execute(sql).fetchall() != []
 
 
-def test_a_dump_in_a_transaction_has_more_uncommitted_rows_than_one_result_holds(url):
-    with closing(dqlite_py.connect(url)) as source:
+def test_a_dump_in_a_transaction_has_more_uncommitted_rows_than_one_result_holds(shared_url):
+    with closing(dqlite_py.connect(shared_url)) as source:
         source.row_factory = lambda _cursor, _row: None
         source.executescript("CREATE TABLE t(a); CREATE TABLE u(k PRIMARY KEY, a) WITHOUT ROWID")
         source.execute("""WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 17)
@@ -128,14 +130,14 @@ def test_a_dump_in_a_transaction_has_more_uncommitted_rows_than_one_result_holds
         assert source.in_transaction
 
 
-def test_the_shell_dumps_uncommitted_rows_and_tables_by_pattern(cluster, url):
+def test_the_shell_dumps_uncommitted_rows_and_tables_by_pattern(shared_cluster, shared_url):
     script = f"{FRUIT} {PORTABLE['a counter']}; {PORTABLE['an R*Tree']};"
-    shell(cluster, url, "--create", typed=script)
+    shell(shared_cluster, shared_url, "--create", typed=script)
     steps = ("-c", "BEGIN", "-c", "INSERT INTO fruit VALUES ('needle')", "-c", ".dump")
-    assert "needle" in shell(cluster, url, *steps, "-c", "ROLLBACK")
+    assert "needle" in shell(shared_cluster, shared_url, *steps, "-c", "ROLLBACK")
     with pytest.raises(subprocess.CalledProcessError):
-        shell(cluster, url, "-c", ".dump --data-only")
-    with loaded(shell(cluster, url, "-c", ".dump --preserve-rowids fr% t")) as copy:
+        shell(shared_cluster, shared_url, "-c", ".dump --data-only")
+    with loaded(shell(shared_cluster, shared_url, "-c", ".dump --preserve-rowids fr% t")) as copy:
         assert copy.execute("SELECT rowid FROM fruit").fetchall() == [(2,), (3,)]
         assert copy.execute("SELECT * FROM sqlite_sequence").fetchall() == [("t", 8)]
 
@@ -154,13 +156,14 @@ def test_a_file_with_unknown_modules_and_collations_is_dumped(tmp_path):
         assert copy.execute("SELECT name FROM sqlite_schema").fetchall() == [("t",), ("v",)]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", [1])
-def test_floats_survive_a_dump_exactly(url, seed):
+def test_floats_survive_a_dump_exactly(shared_url, seed):
     random = Random(seed)
     floats = [struct.unpack("d", random.randbytes(8))[0] for _ in range(3000)]
     floats = [value for value in floats if not math.isnan(value)]
     floats += [random.random() for _ in range(3000)] + [math.inf, -math.inf, 5e-324, 1.0, 1e22]
-    with closing(dqlite_py.connect(url)) as source, closing(apsw.Connection("")) as copy:
+    with closing(dqlite_py.connect(shared_url)) as source, closing(apsw.Connection("")) as copy:
         source.execute("CREATE TABLE t(a)")
         source.executemany("INSERT INTO t VALUES (?)", [(value,) for value in floats])
         copy.execute("\n".join(source.iterdump()))

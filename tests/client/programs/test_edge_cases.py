@@ -137,6 +137,7 @@ def test_a_filtered_feed_reports_reread_for_a_table_that_a_migration_rebuilt(url
     assert last == {"op": "reread", "table": "Item"}
 
 
+@pytest.mark.core
 def test_a_transaction_with_a_failed_statement_is_replayed_on_a_new_leader(cluster, url):
     with closing(dqlite_py.connect(url)) as connection:
         connection.execute("CREATE VIEW v AS SELECT 1")

@@ -107,6 +107,7 @@ def test_savepoints_from_before_the_first_write_stay_in_effect(any_pair):
     assert (value(writer, TOTAL), value(writer, "SELECT count(*) FROM u")) == (0, 1)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("read", "write"),
     [
@@ -151,6 +152,7 @@ def test_a_replay_checks_the_reads_from_before_the_first_write(pair, key, commit
     assert value(writer, "SELECT sum(v) FROM u") == commits
 
 
+@pytest.mark.core
 def test_a_lost_snapshot_is_replaced_if_the_reads_agree(pair):
     reader, writer = pair
     for sql in ("BEGIN", "SELECT * FROM u", FIRST):

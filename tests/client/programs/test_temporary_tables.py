@@ -77,6 +77,7 @@ def test_a_temporary_table_shadows_a_main_table_for_one_connection(any_driver):
     assert_shadowing_is_private(*(any_driver.connect(isolation_level=None) for _ in range(2)))
 
 
+@pytest.mark.core
 def test_a_migration_through_a_temporary_table(any_driver):
     connection = any_driver.connect(isolation_level=None)
     for sql in (

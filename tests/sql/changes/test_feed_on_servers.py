@@ -128,6 +128,7 @@ def test_a_cancelled_wait_can_be_retried(url: str) -> None:
     asyncio.run(follow())
 
 
+@pytest.mark.core
 def test_a_large_transaction_arrives_in_resumable_parts(url: str) -> None:
     with closing(dqlite_py.connect(url)) as connection:
         connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, x)")
@@ -197,6 +198,7 @@ def lines(endpoint: str, query: str, **headers: str) -> Iterator[str]:
             yield line.decode().strip()
 
 
+@pytest.mark.core
 def test_any_program_reads_the_feed_over_http(cluster: Cluster, url: str) -> None:
     query = f"database={url.rpartition('/')[2]}&table=t"
     with closing(dqlite_py.connect(url, autocommit=True)) as connection:

@@ -28,6 +28,7 @@ async def error_of(member: SimReplica, sql: str, *, interactive: bool) -> str:
     return str((await talk.commit()).error.message)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("interactive", [False, True])
 def test_a_large_feed_stops_updates_but_not_deletions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interactive: bool

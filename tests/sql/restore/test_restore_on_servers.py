@@ -87,6 +87,7 @@ def test_an_interrupted_upload_changes_nothing(connection, tmp_path: Path) -> No
     assert connection.execute("SELECT a FROM t").fetchall() == [("committed",), ("later",)]
 
 
+@pytest.mark.core
 def test_a_restore_continues_across_a_leader_change(cluster, connection, tmp_path: Path) -> None:
     size_bytes, progress = len(create_database_file(tmp_path / "file.db", LARGE)), []
 
