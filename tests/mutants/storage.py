@@ -251,7 +251,7 @@ MUTANTS: Final = (
         slip="the caller of the failed job stops the replica",
         breaks="nothing is built on the pages of a failed sync",
         chosen_from="code",
-        likely=("test_nothing_acknowledged_is_lost_after_failed_syncs",),
+        likely=("test_the_next_job_raises_a_disk_error_that_nobody_awaited",),
     ),
     Mutant(
         name="checksums-learned-from-an-unfinished-checkpoint",
