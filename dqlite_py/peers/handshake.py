@@ -356,7 +356,9 @@ def describe_peer_error(error: OSError | DqliteError) -> str:
 def _decode(body: bytes) -> list[Any]:
     content = decode_frame_body(body)
     if content[0] == "rejected":
-        raise decode_error(content[1] if len(content) > 1 else None)
+        error = decode_error(content[1] if len(content) > 1 else None)
+        # Callers take PeerTooOld as proof of the secret, and a rejection proves nothing.
+        raise AuthenticationFailed(detail=error.detail) if isinstance(error, PeerTooOld) else error
     return content
 
 

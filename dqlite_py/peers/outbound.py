@@ -159,7 +159,6 @@ class OutboundPeer:
     ) -> None:
         self.member_id = member_id
         self.wall_clock = PeerClockEstimate()
-        self.is_too_old = False  # the process at its address runs a release that this one refuses
         self._listed_addresses = tuple(addresses)
         self._fallback_addresses: tuple[str, ...] = ()
         self._env = env
@@ -178,6 +177,7 @@ class OutboundPeer:
         self._next_address_index = 0
         self._address = ""
         self._accepted_at: set[str] = set()  # addresses that accepted the latest attempt
+        self._too_old_at: set[str] = set()  # addresses whose latest attempt found a release that is too old
         self._dialing = False
         self._stream: Stream | None = None
         self._silent_pings = 0
@@ -196,6 +196,11 @@ class OutboundPeer:
     def is_listening(self) -> bool:
         """Whether a process listens at one of the peer's addresses, even if handshakes fail."""
         return not self._accepted_at.isdisjoint(self._addresses)
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the peer runs at one of its addresses, with a release that this one refuses."""
+        return not self._too_old_at.isdisjoint(self._addresses)
 
     @property
     def _addresses(self) -> list[str]:
@@ -304,7 +309,10 @@ class OutboundPeer:
             self._on_connected(stream)
             await self._receive(stream)
         except (OSError, DqliteError) as error:
-            self.is_too_old = isinstance(error, PeerTooOld)
+            if isinstance(error, PeerTooOld):
+                self._too_old_at.add(self._address)
+            else:
+                self._too_old_at.discard(self._address)
             reason = describe_peer_error(error)
             if self._address.rpartition("/")[2] not in reason:
                 reason = f"{self._address}: {reason}"
@@ -350,7 +358,8 @@ class OutboundPeer:
 
     def _on_connected(self, stream: Stream) -> None:
         """Start using a newly authenticated connection, and send what was queued for it."""
-        self._dialing = self.is_too_old = False
+        self._dialing = False
+        self._too_old_at.clear()
         self._stream = stream
         self._next_address_index -= 1  # try the same address first next time
         self._silent_pings = 0

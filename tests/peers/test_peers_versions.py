@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import Any
 
 import pytest
 
+from dqlite_py.cluster.bootstrap import BootstrapCredential
+from dqlite_py.cluster.first_start import detect_existing_cluster
+from dqlite_py.cluster.initial_state import MemberWithoutData
 from dqlite_py.cluster.peer_probe import require_supported_release
-from dqlite_py.errors import StartRefused
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.errors import PeerTooOld, StartRefused, to_wire
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, UPGRADE_ADVICE, PeerInfo, VersionRange
-from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame
-from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker
+from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, ConnectionEpoch, Handshaker
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import CLUSTER_ID, SimMember, address, heartbeat, running, until
-from tests.kit.simulation.network import SimNetwork
+from tests.kit.simulation.network import SimNetwork, SimStream
 
 NEWEST = SUPPORTED_VERSIONS.highest
 NEXT = VersionRange(NEWEST, NEWEST + 1)
@@ -88,6 +93,60 @@ def test_a_server_without_the_secret_does_not_count_as_a_member_that_is_too_old(
         async with running(new, stranger):
             await until(lambda: "tokens differ" in str(new.handler.disconnected))
             assert new.transport.too_old_peers() == frozenset()
+
+    run_virtual(main)
+
+
+CLAIMED_TOO_OLD = encode_frame(["rejected", to_wire(PeerTooOld(detail="without a proof"))])
+
+
+def test_a_rejection_cannot_claim_that_its_sender_is_too_old() -> None:
+    async def reject(stream: SimStream) -> None:
+        await read_frame_body(stream, 4096)
+        stream.write(CLAIMED_TOO_OLD)
+
+    async def main() -> None:
+        net = network()
+        await net.node("stranger").listen([address(2)], reject)
+        async with running(new := SimMember(net, 1, [2])):
+            await until(lambda: "without a proof" in str(new.handler.disconnected))
+            assert new.transport.too_old_peers() == frozenset()
+
+    run_virtual(main)
+
+
+def test_a_server_without_data_trusts_the_urls_only_of_a_dialer_that_proves_the_token() -> None:
+    token = ClusterToken.parse("secret")
+
+    async def main() -> None:
+        net = network()
+        detection = asyncio.create_task(
+            detect_existing_cluster(net.node("empty"), [address(1)], 1.0, BootstrapCredential(token), Random(1))
+        )
+        await asyncio.sleep(0.01)
+        stream = await net.node("stranger").connect(address(1))
+        extensions = {"product": "1", "peer_urls": ["http://stranger:2380"]}
+        stream.write(encode_frame([HANDSHAKE_MAGIC, 2, 6, CLUSTER_ID, 3, 1, bytes(32), bytes(16), 1, extensions]))
+        await read_frame_body(stream, 4096)
+        stream.write(CLAIMED_TOO_OLD)
+        async with running(SimMember(net, 2, [1], versions=TOO_OLD, secret=token.key)):
+            assert await detection == MemberWithoutData(CLUSTER_ID, 1, ((f"http://{address(2)}",),))
+
+    run_virtual(main)
+
+
+def test_a_member_stays_too_old_while_another_of_its_addresses_is_unreachable() -> None:
+    async def main() -> None:
+        net = network()
+        new, old = SimMember(net, 1, []), SimMember(net, 2, [], versions=TOO_OLD)
+        new.transport.set_peers({2: [f"http://{address(2)}", f"http://{address(3)}"]})
+        async with running(new):
+            async with running(old):
+                await until(new.transport.too_old_peers)
+                for _ in range(100):
+                    await asyncio.sleep(0.1)
+                    assert new.transport.too_old_peers() == {2}
+            await until(lambda: not new.transport.too_old_peers())
 
     run_virtual(main)
 
