@@ -16,7 +16,7 @@ from typing import Final
 
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import DqliteError
+from dqlite_py.errors import DqliteError, PeerTooOld
 from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.peers.contract import PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import FrameKind, decode_error, decode_frame_body, encode_frame, read_frame_body
@@ -53,8 +53,8 @@ class MemberProbeResult:
     member: Member
     url: str
     state: ProbeOutcome
-    error: str = ""  # why the connection or the handshake failed
-    log_extent: LogIndexRange | None = None  # None unless the member is running
+    error: str = ""  # why the connection, the handshake or the request for the log's extent failed
+    log_extent: LogIndexRange | None = None  # None unless the member is running and has reported it
 
     @property
     def label(self) -> str:
@@ -97,7 +97,7 @@ class MemberProber:
         async def probe(member: Member) -> MemberProbeResult:
             urls = dict.fromkeys((*member.peer_urls, *more_urls.get(member.name, ())))
             results = await asyncio.gather(*(self._probe_url(member, url) for url in urls))
-            return max(results, key=lambda result: result.state.value)
+            return max(results, key=lambda result: (result.state.value, result.log_extent is not None))
 
         return list(await asyncio.gather(*map(probe, members)))
 
@@ -109,6 +109,7 @@ class MemberProber:
                 (await self._network.connect(split_scheme(address)[1])).close()
         except OSError as error:
             return MemberProbeResult(member, url, ProbeOutcome.UNREACHABLE, describe_peer_error(error))
+        state = ProbeOutcome.UNIDENTIFIED
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 stream = await self._network.connect(address)
@@ -116,13 +117,14 @@ class MemberProber:
                     epoch = ConnectionEpoch(self._random.randbytes(INCARNATION_BYTES), 1)
                     if (await self._handshaker.initiate(stream, member.id, epoch)).is_dialer_removed:
                         return MemberProbeResult(member, url, ProbeOutcome.REPORTS_REMOVAL)
-                    return MemberProbeResult(
-                        member, url, ProbeOutcome.RUNNING, log_extent=await _request_extent(stream)
-                    )
+                    state = ProbeOutcome.RUNNING
+                    return MemberProbeResult(member, url, state, log_extent=await _request_extent(stream))
                 finally:
                     stream.close()
+        except PeerTooOld as error:  # the member has proven its identity
+            return MemberProbeResult(member, url, ProbeOutcome.RUNNING, error.detail)
         except (OSError, DqliteError) as error:
-            return MemberProbeResult(member, url, ProbeOutcome.UNIDENTIFIED, describe_peer_error(error))
+            return MemberProbeResult(member, url, state, describe_peer_error(error))
 
 
 async def _request_extent(stream: Stream) -> LogIndexRange:
@@ -170,6 +172,8 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
     if unidentified := [probe for probe in probes if probe.state is ProbeOutcome.UNIDENTIFIED]:
         return _handshakes_fail(unidentified)
     running = [probe for probe in probes if probe.state is ProbeOutcome.RUNNING]
+    if without_extent := [probe for probe in running if probe.log_extent is None]:
+        return _logs_unknown(without_extent)
     voters = {member.id for member in survivor.members if not member.is_learner}
     present = voters & {survivor.identity.member_id, *(probe.member.id for probe in running)}
     has_majority = len(present) > len(voters) // 2
@@ -206,6 +210,14 @@ def _handshakes_fail(probes: Sequence[MemberProbeResult]) -> str:
         "a healthy cluster, which a reset would split. Repair the cause (peer certificates, TLS "
         "flags, token) and start this server as usual. If the process at such an address has no "
         "data, stop it and repeat this command"
+    )
+
+
+def _logs_unknown(probes: Sequence[MemberProbeResult]) -> str:
+    failures = "; ".join(f"{probe.label} at {probe.url}: {probe.error}" for probe in probes)
+    return (
+        f"members are running, but their logs cannot be compared with this server's: {failures}. A reset could "
+        "lose writes or split the cluster. Repair the cause, and repeat this command if there is still no quorum"
     )
 
 

@@ -38,6 +38,7 @@ def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberP
         (SERVERS, running(SERVERS[1], 51), "Stop n2 and run --cluster-reset there"),
         (SERVERS, running(SERVERS[1], 40, term=3), "Stop n2 and run --cluster-reset there"),
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNIDENTIFIED, "expired"), "url: expired"),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.RUNNING, "timed out"), "url: timed out"),
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.REPORTS_REMOVAL), "no longer a member"),
         (SERVERS[:3], running(SERVERS[1], 10), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=50), "no reset is needed"),

@@ -15,6 +15,7 @@ from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_as, restart_as, runs_as
 from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import READY_TEXT, Options
+from harness.recovery import reset
 from harness.released import FIRST, OLDER, SECOND
 from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
@@ -176,6 +177,18 @@ def test_a_member_that_is_upgraded_alone_is_refused_and_can_go_back(commit: str,
         write(old, range(3))
         restart_as(cluster, early, released_server(commit))
         assert_complete(cluster, 3)
+
+
+@pytest.mark.parametrize("commit", [pytest.param(FIRST, marks=pytest.mark.long), SECOND])
+def test_a_reset_does_not_ignore_a_running_member_of_an_older_release(commit: str) -> None:
+    with Cluster(released_server(commit), 2) as cluster:
+        old, early = cluster.start().members
+        assert early.terminate() == 0
+        runs_as(cluster, early, CURRENT_SERVER)
+        early.command.append(f"--cluster-reset-ignore={old.name}")
+        code, printed = reset(early)
+        assert code == 1
+        assert UPGRADE_ADVICE in printed
 
 
 @pytest.mark.parametrize("commit", OLDER)
