@@ -73,6 +73,9 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
         values.update(_peer_urls_from_last_start(data_dir))
     sources.notices += _wrong_role_notices(sources, is_witness=values["witness"])
     sources.notices += _wildcard_notices(values)
+    if (window := sources.find("downgrade-window")) is not None:
+        reason = "a rollback to 0.3.0 is always possible, and one to an older release is not (see docs/upgrading.md)"
+        sources.notices.append(IneffectiveSettingNotice(window.source, reason))
     values.update(_advertised_urls(values))
     values["token"] = _token(values)
     config: ServerConfig = with_flag_values(ServerConfig(), values)

@@ -75,6 +75,10 @@ def test_settings_for_the_other_role_get_a_notice(flags, unfit) -> None:
     assert [notice.setting for notice in load(flags, {}, {}).notices] == unfit
 
 
+def test_the_downgrade_window_is_accepted_with_a_notice() -> None:
+    assert [notice.setting for notice in load({"downgrade-window": "24h"}, {}, {}).notices] == ["--downgrade-window"]
+
+
 def test_a_witness_accepts_new_addresses_of_the_other_members() -> None:
     everyone = "n1=http://h1:1,n2=http://h2:1,n3=http://h3:1"
     config = load({"witness": "true", "name": "n3", "initial-cluster": everyone}, {}, {})
