@@ -143,7 +143,7 @@ class ResultStream:
             is_late=self._is_late,
             deadline=self._cpu_deadline,
             max_result_bytes=_ANY_SIZE,
-            state=values.decode_connection_state(request.connection, self.version),
+            state=values.decode_query_connection_state(request, self.version),
         )
 
         def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:

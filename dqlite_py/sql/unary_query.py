@@ -83,7 +83,7 @@ def run_buffered_query(
         is_late=deadline.is_expired,
         deadline=deadline,
         max_result_bytes=max_bytes,
-        state=values.decode_connection_state(request.connection, version),
+        state=values.decode_query_connection_state(request, version),
     )
     statement = request.statement
     try:

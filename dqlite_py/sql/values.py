@@ -80,6 +80,19 @@ def decode_connection_state(connection: pb.Connection, version: int = 0) -> Conn
     )
 
 
+def decode_query_connection_state(request: pb.QueryRequest, version: int) -> ConnectionState:
+    """Decode the client's pragmas and change counters from a query.
+
+    The driver of 0.1.0 sends no state, and does not accept packed rows. ``is_legacy_client`` is
+    true only if such a query may concern foreign keys, because a change of that setting makes
+    SQLite recompile all statements.
+    """
+    is_legacy = not (request.packs_rows or request.HasField("connection"))
+    if is_legacy and "foreign_keys" in request.statement.sql.lower():
+        return ConnectionState(data_version=version, is_legacy_client=True)
+    return decode_connection_state(request.connection, version)
+
+
 def decode_write_connection_state(
     request: pb.ExecuteRequest | pb.TransactRequest.Begin, version: int
 ) -> ConnectionState:

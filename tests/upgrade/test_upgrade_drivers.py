@@ -15,10 +15,23 @@ import dqlite_py
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
-from harness.released import COMMITS, OLDER
+from harness.released import COMMITS, FIRST, OLDER
 from tests.upgrade import driver_program
 
 pytestmark = pytest.mark.process
+
+FOREIGN_KEYS_PROGRAM = """
+import sys, dqlite_py
+run = dqlite_py.connect(sys.argv[1], autocommit=True).execute
+for statement in ("SELECT 1", "BEGIN IMMEDIATE"):
+    run(statement)
+    run("PRAGMA foreign_keys = ON")
+    try:
+        run("PRAGMA foreign_keys = OFF")
+    except dqlite_py.OperationalError:
+        print(run("PRAGMA foreign_keys").fetchall(), "refused")
+run("ROLLBACK")
+"""
 
 
 def assert_program_works(driver: Path, server: ServerProcess, database: str) -> None:
@@ -42,6 +55,16 @@ def todays_server() -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_released_driver_works_with_todays_server(todays_server: ServerProcess, commit: str) -> None:
     assert_program_works(released.source(commit), todays_server, f"app-{commit}")
+
+
+def test_the_first_driver_can_confirm_that_foreign_keys_are_enforced(todays_server: ServerProcess) -> None:
+    url = f"dqlite://{todays_server.address.client}/keys?create=true"
+    environment = {**os.environ, **released.environment(FIRST)}
+    done = run([sys.executable, "-c", FOREIGN_KEYS_PROGRAM, url], env=environment)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == ["[(1,)] refused"] * 2
+    with closing(dqlite_py.connect(url)) as connection:
+        assert connection.execute("PRAGMA foreign_keys").fetchall() == [(0,)]
 
 
 def test_todays_driver_works_with_a_released_server() -> None:

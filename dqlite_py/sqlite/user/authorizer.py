@@ -130,10 +130,11 @@ _PRAGMA_SUBSTITUTES: Final = {
 }
 
 
-def rewrite_for_replication(sql: str) -> str:
+def rewrite_for_replication(sql: str, *, is_legacy_client: bool = False) -> str:
     """Rewrite VACUUM, file-related pragmas and schema queries for a replicated database.
 
-    Other statements are returned unchanged.
+    Other statements are returned unchanged. Foreign keys are always enforced for a legacy client,
+    so it may restate that setting.
     """
     if _VACUUM.fullmatch(sql):
         return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
@@ -145,6 +146,8 @@ def rewrite_for_replication(sql: str) -> str:
         if name in _REPORTING_PRAGMAS:
             return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
         if name in _FIXED_PRAGMAS and sqltext.parse_pragma(sql)[1] in (_ON if _FIXED_PRAGMAS[name] else _OFF):
+            return _WITHOUT_EFFECT
+        if is_legacy_client and name == "foreign_keys" and sqltext.parse_pragma(sql)[1] in _ON:
             return _WITHOUT_EFFECT
         return _WITHOUT_EFFECT if name in _IGNORED_PRAGMAS else sql
     return _PRAGMA_SUBSTITUTES.get(name, sql)

@@ -123,6 +123,7 @@ class ConnectionStateEmulator:
         # tables. Programs that alter a table by copying it would not expect that.
         self.drops_without_cascade = False
         self.qualify_columns = False
+        self.is_legacy_client = False
         self._data_version = _PragmaTable("data_version", 0)
         self._data_version.install(connection)
         if connection.pragma("journal_mode") == "delete":  # a read snapshot is a file without a WAL
@@ -135,6 +136,7 @@ class ConnectionStateEmulator:
         keys = state.foreign_keys
         self.drops_without_cascade = keys is None
         self.qualify_columns = state.qualify_columns
+        self.is_legacy_client = state.is_legacy_client
         if keys is None:
             keys = self._default_foreign_keys or state.is_legacy_client
         wanted = (keys, *state[1:4])

@@ -221,7 +221,7 @@ class StatementRunner:
                 self._authorizer.state.set_foreign_keys(True)
         if _DEFERS in sql.lower():
             self._defers_keys = True
-        rewritten = rewrite_for_replication(sql)
+        rewritten = rewrite_for_replication(sql, is_legacy_client=self._authorizer.state.is_legacy_client)
         self._prefix_chars = len(rewritten) - len(sql)
         return self._run(rewritten, runs, consume)
 
