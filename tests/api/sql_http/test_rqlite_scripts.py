@@ -173,6 +173,11 @@ def test_columns_can_be_qualified(send: Send) -> None:
     assert send("execute", [query], "transaction").results[0]["columns"] == ["a", "a", "two"]
 
 
+def test_a_transaction_with_qualified_columns_can_return_more_than_a_batch_of_writes(send: Send) -> None:
+    body = ["DELETE FROM t WHERE a > 1", "SELECT a, zeroblob(3000000) AS z FROM t"]
+    assert send("request", body, "transaction&qualify_columns").results[1].get("columns") == ["t.a", "z"]
+
+
 def test_raft_index_is_the_entry_of_the_write(send: Send, follower: str) -> None:
     bodies = ["INSERT INTO t VALUES (4)"], ["BEGIN", "DELETE FROM t", "COMMIT"]
     indexes = []
