@@ -2,8 +2,8 @@
 
 The Raft log and the vote of the affected member are intact, so it remains a member. It gives up
 leadership, serves the reads that it can, and stops trimming its log when it detects the damage. The
-copy reflects some log index, and the member replays its own log from there. A member of an older
-release refuses the request for a copy, and the next member is tried.
+copy reflects some log index, and the member replays its own log from there. If a member refuses the
+request for a copy, the next member is tried.
 """
 
 from __future__ import annotations
