@@ -58,13 +58,16 @@ def summary(events: Sequence[Event], uncollected: Sequence[str], costs: duration
 def main() -> int:
     """Return 0 if tests ran and all passed, 1 if not, and 2 if no tests can be selected."""
     arguments, started_s = parse_arguments(), time.monotonic()
-    level, selection = arguments.level, changes.Selection(core=("tests/",), whole=())
+    level, selection, changed = arguments.level, changes.Selection(core=("tests/",), whole=()), []
     if arguments.changed:
         try:
-            level, selection = "core", changes.select(ROOT, changes.changed_files(ROOT))
+            changed = changes.changed_files(ROOT)
+            level, selection = "core", changes.select(ROOT, changed)
         except changes.CannotSelect as error:
             print(error, file=sys.stderr)
             return 2
+        if not changed:
+            print("No file differs from main, so only the smoke tests run.")
         print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
     files = [str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")]
     costs, chosen = durations.load(), levels_by_file(files, level, selection)
@@ -80,9 +83,12 @@ def main() -> int:
         print(f"{missing.tests:5} skipped for {missing.name}: {missing.reason}")
     uncollected = [file for file in files if file not in chosen]
     print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
-    if not result.is_success or not any(event.outcome == "passed" for event in result.events):
+    tested = {event.file for event in result.events if event.outcome == "passed"}
+    if not result.is_success or not tested:
         print("The test run failed.")
         return 1
+    if untested := changes.untested(ROOT, changed, tested):
+        print(f"No test ran for these changed files: {' '.join(untested)}")
     if arguments.record:
         durations.save(result.events)
     return 0
@@ -92,4 +98,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
+        print("The test run was interrupted.")
         sys.exit(130)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -74,6 +74,7 @@ TESTS_BY_TOP_LEVEL: Final[Mapping[str, str]] = {
 """The same for the rest of the repository. Markdown files are tested by tests/docs."""
 
 EVERYTHING_DEPENDS_ON: Final = ("tests/kit/", "tests/conftest.py", "tests/__init__.py")
+BASE_BRANCHES: Final = ("main", "origin/main")  # a clone of another branch has no local main
 
 
 class CannotSelect(Exception):
@@ -98,13 +99,35 @@ def select(root: Path, changed: Iterable[str]) -> Selection:
         )
     core, whole = set(ALWAYS), set()
     for path in changed:
-        if path.startswith("tests/") and PurePosixPath(path).match("test_*.py"):
+        if _is_test_file(path) and (root / path).exists():
             whole.add(path)
-        else:
+        elif _is_test_data(path):  # a case of any level may read it
+            whole.update(prefixes_for(path))
+        else:  # this includes a deleted test file, which its neighbours may import
             core.update(prefixes_for(path))
     # The tools have no core tests.
     whole.update(prefix for prefix in core if prefix.startswith(TOOL_TESTS))
     return Selection(tuple(sorted(core)), tuple(sorted(whole)))
+
+
+def untested(root: Path, changed: Iterable[str], tested: Collection[str]) -> list[str]:
+    """Return the changed files for which none of the test files in ``tested`` was selected."""
+
+    def is_tested(path: str) -> bool:
+        prefixes = (path,) if _is_test_file(path) else tuple(prefixes_for(path))
+        return any(file.startswith(prefixes) for file in tested)
+
+    return [path for path in changed if (root / path).exists() and not is_tested(path)]
+
+
+def _is_test_file(path: str) -> bool:
+    return path.startswith("tests/") and PurePosixPath(path).match("test_*.py")
+
+
+def _is_test_data(path: str) -> bool:
+    return (
+        path.startswith("tests/") and not path.startswith(EVERYTHING_DEPENDS_ON) and not path.endswith((".py", ".md"))
+    )
 
 
 def prefixes_for(path: str) -> list[str]:
@@ -125,13 +148,18 @@ def changed_files(root: Path) -> list[str]:
 
     Raises CannotSelect if Git cannot tell.
     """
-    differing = _git(root, "diff", "--name-only", "--no-renames", "-z", "--merge-base", "main")
-    return [*differing, *_git(root, "ls-files", "-z", "--others", "--exclude-standard")]
+    base = next((name for name in BASE_BRANCHES if _git(root, "merge-base", name, "HEAD").returncode == 0), None)
+    if base is None:
+        raise CannotSelect(
+            f"cannot tell what has changed: {root} is not a Git checkout that shares a commit with "
+            f"{' or '.join(BASE_BRANCHES)}; run `make test` instead"
+        )
+    differing = _git(root, "diff", "--name-only", "--no-renames", "-z", "--merge-base", base)
+    untracked = _git(root, "ls-files", "-z", "--others", "--exclude-standard")
+    if differing.returncode or untracked.returncode:
+        raise CannotSelect(f"cannot tell what has changed: {(differing.stderr + untracked.stderr).strip()}")
+    return (differing.stdout + untracked.stdout).split("\0")[:-1]
 
 
-def _git(root: Path, *arguments: str) -> list[str]:
-    done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        reason = done.stderr.partition("\n")[0]
-        raise CannotSelect(f"cannot compare this directory with the branch main ({reason}); run `make test` instead")
-    return done.stdout.split("\0")[:-1]
+def _git(root: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)

@@ -51,6 +51,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = filter(_is_requested, items)
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
+    has_long = any(item.stash[LEVEL] == "long" for item in terminalreporter.stats.get("deselected", ()))
+    if has_long and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and not config.option.long:
+        terminalreporter.write_line("No test ran. Tests with the marker `long` run only with --long.")
+
+
 def _is_requested(item: pytest.Item) -> bool:
     options = item.config.option
     if item.stash[LEVEL] == "long":

@@ -106,7 +106,9 @@ class ReleaseCheck:
         partial = saved.with_suffix(".partial")
         partial.write_text(json.dumps(asdict(Result(process.returncode, time.monotonic() - started_s, self._sources))))
         partial.replace(saved)
-        self._sources = sources_digest(self._root)
+        if (sources := sources_digest(self._root)) != self._sources:
+            print(f"The sources changed during {name}, so all results up to here are void; see `git status`.")
+            self._sources = sources
 
     def table(self) -> str:
         """Return a Markdown table with a row for every check."""
@@ -131,11 +133,15 @@ def main(root: Path, checks: Checks, command_line: Sequence[str]) -> int:
     parser.add_argument("patterns", nargs="*", metavar="CHECK", help="run only these checks; wildcards are allowed")
     parser.add_argument("--status", action="store_true", help="run nothing, and print the table")
     arguments = parser.parse_args(command_line)
-    for pattern in arguments.patterns:
+    patterns = [pattern.rstrip("/") for pattern in arguments.patterns] or ["*"]
+    for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in checks):
             parser.error(f"no check is named {pattern}; --status lists them")
-    selected = [name for name in checks if any(fnmatchcase(name, one) for one in arguments.patterns or ["*"])]
-    release = ReleaseCheck(root, checks)
+    selected = [name for name in checks if any(fnmatchcase(name, one) for one in patterns)]
+    try:
+        release = ReleaseCheck(root, checks)
+    except subprocess.CalledProcessError:
+        parser.error(f"Git cannot list the sources in {root}; run the checks in a clone of the repository")
     try:
         for name in [] if arguments.status else selected:
             if not release.has_passed(name):

@@ -44,6 +44,8 @@ def test_the_tables_name_only_what_exists():
         ("dqlite_py/crc32.py", ["tests/journal/", "tests/test_crc32.py"], []),
         ("dqlite_py/raft/DESIGN.md", ["tests/docs/"], []),
         ("tests/kv/test_kv_txn.py", [], ["tests/kv/test_kv_txn.py"]),
+        ("tests/kv/test_deleted.py", ["tests/kv/"], []),
+        ("tests/differential/cases/case.json", [], ["tests/differential/"]),
         ("tests/api/hrana/conftest.py", ["tests/api/"], []),
         ("tests/kit/simulation/disk.py", ["tests/"], []),
         ("jepsen/run.py", ["tests/jepsen/"], ["tests/jepsen/"]),
@@ -52,6 +54,12 @@ def test_the_tables_name_only_what_exists():
 )
 def test_a_change_selects_the_tests_of_its_package(changed, core, whole):
     assert selected(changed) == (core, whole)
+
+
+def test_changed_files_for_which_no_test_ran_are_named():
+    covered = ["dqlite_py/lease/lessor.py", "tests/lease/test_lessor.py", "tests/kv/test_deleted.py"]
+    uncovered = ["Makefile", "dqlite_py/crc32.py", "tests/lease/test_renewals.py"]
+    assert changes.untested(ROOT, [*covered, *uncovered], {"tests/lease/test_lessor.py"}) == uncovered
 
 
 @pytest.mark.parametrize("module", ["unlisted/__init__.py", "unlisted.py"])
@@ -80,4 +88,9 @@ def test_changes_include_commits_since_main_and_moved_edited_and_new_files(tmp_p
     git("commit", "--message=second")
     (tmp_path / "edited").write_text("again")
     (tmp_path / "né w").touch()
-    assert sorted(changes.changed_files(tmp_path)) == ["destination", "edited", "moved", "né w"]
+    expected = ["destination", "edited", "moved", "né w"]
+    assert sorted(changes.changed_files(tmp_path)) == expected
+    git("switch", "--detach")
+    git("update-ref", "refs/remotes/origin/main", "main")
+    git("branch", "--delete", "main")
+    assert sorted(changes.changed_files(tmp_path)) == expected

@@ -66,11 +66,19 @@ def test_a_check_during_which_the_sources_change_does_not_pass(checkout, capsys)
     planned = checks(a="touch module.py", b="true")
     assert release.main(checkout, planned, []) == 1
     assert verdicts(capsys) == {"a": "not run", "b": "passed"}
+    assert release.main(checkout, checks(c="touch other.py"), []) == 1
+    assert "git status" in capsys.readouterr().out
+
+
+def test_a_directory_without_git_is_refused(tmp_path, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        release.main(tmp_path, checks(a="true"), [])
+    assert str(tmp_path) in capsys.readouterr().err
 
 
 def test_checks_can_be_selected_by_name(checkout, capsys):
     planned = checks(a="true", b="false")
-    assert release.main(checkout, planned, ["a"]) == 0
+    assert release.main(checkout, planned, ["a/"]) == 0
     assert verdicts(capsys) == {"a": "passed", "b": "not run"}
     with pytest.raises(SystemExit, match="2"):
         release.main(checkout, planned, ["a", "misspelled"])

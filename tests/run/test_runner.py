@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -71,6 +73,15 @@ def test_a_level_deselects_the_other_tests_and_skips_none(run, options, expected
     assert names(result, "passed") == expected
     assert names(result, "deselected") == (CORE | EXTENDED | {"long", "random[a-9]", "random[b-9]"}) - expected
     assert names(result, "skipped") == set()
+
+
+@pytest.mark.usefixtures("run")
+def test_naming_only_a_long_test_fails_and_names_the_option(tmp_path):
+    (tmp_path / "test_levels.py").write_text(LEVELS)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.run.levels", "test_levels.py::test_long"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED
+    assert "--long" in done.stdout
 
 
 @pytest.mark.sampled
