@@ -115,7 +115,7 @@ class OldCopies(Nemesis):
         rows = [self._save(number) for number in range(SNAPSHOTS_OF_SUCCESSOR)]
         for row in rows:
             self.record(FORKED, {"cluster": row["cluster"], "index": row["index"], "abandoned": abandoned})
-        self._reset.start(wait=False)
+        self._reset.start()
         self._reset.stop()
         return [row["index"] for row in rows]
 

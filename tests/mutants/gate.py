@@ -84,7 +84,7 @@ class ProjectCopy:
         return {*failed, *(targets if trouble else ())}
 
     def _run(self, arguments: Sequence[str]) -> tuple[list[str], str]:
-        command = [sys.executable, "-m", "pytest", "-q", "--tb=line", "-m", "not process"]
+        command = [sys.executable, "-m", "pytest", "-q", "--tb=line"]
         command += ["--timeout", str(TEST_TIMEOUT_S), *arguments]
         try:
             run = subprocess.run(
@@ -148,14 +148,14 @@ class MutationGate:
         return Verdict(mutant, killer, time.monotonic() - started_s, trouble)
 
     def _find_killer(self, tree: ProjectCopy, likely: Sequence[str], suites: Sequence[str]) -> tuple[str | None, str]:
-        """Run the likely tests first, then one suite after another."""
+        """Run the likely tests first, then one suite after another, without its tests on servers."""
         if likely:
             killer, trouble = tree.first_failure(likely)
             if killer is not None or trouble:
                 return killer, trouble
         for suite in suites:
             paths = sorted(str(path.relative_to(tree.path)) for path in tree.path.glob(suite))
-            killer, trouble = tree.first_failure(paths) if paths else (None, "")
+            killer, trouble = tree.first_failure(["-m", "not process", *paths]) if paths else (None, "")
             if killer is not None and tree.first_failure([killer])[0] is None:
                 # This test was not expected to fail, so rule out that it is flaky.
                 return killer, f"{killer} does not always fail"

@@ -14,8 +14,10 @@ from tests.mutants.mutant import Mutant, NotApplicable, Sources
 
 CODE = "def double(number):\n    return number * 2\n"
 TESTS = """
+import pytest
 from dqlite_py.raft.sums import double
 
+@pytest.mark.process  # a test that a mutant names runs even if it starts servers
 def test_four():
     assert double(2) == 4
 
@@ -41,15 +43,15 @@ def project(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_mutant_is_killed_only_by_a_test_that_passes_without_it(project: Path) -> None:
     mutants = [mutant("number * 3"), mutant("number ** 2")]
-    told: list[Verdict] = []
+    reported: list[Verdict] = []
     with gate(project, jobs=1) as opened:
-        noticed, unnoticed = opened.run_all(mutants, told.append)
+        noticed, unnoticed = opened.run_all(mutants, reported.append)
     assert noticed.killed
     assert noticed.killer == "tests/raft/test_sums.py::test_four"
     assert not unnoticed.killed
     assert unnoticed.killer == "tests/raft/test_sums.py::test_that_fails_anyway"
     assert unnoticed.run_problem.endswith("fails without the breakage too")
-    assert [verdict.mutant for verdict in told] == mutants
+    assert [verdict.mutant for verdict in reported] == mutants
     assert (project / "dqlite_py/raft/sums.py").read_text() == CODE
 
 
@@ -66,7 +68,7 @@ class Shop:
             raise ValueError(
                 count,
             )
-        self.told(); self.sold += count
+        self.notify(); self.sold += count
         return count
 
     def give_back(self, count):
@@ -80,7 +82,7 @@ class Shop:
     [
         ("Shop.sell", "count > LIMIT", "False", "if False:"),
         ("Shop.sell", "if count > LIMIT: raise ValueError(count)", "", ""),
-        ("sell", "self.told()\nself.sold += count", "self.sold = 1", "self.sold = 1"),
+        ("sell", "self.notify()\nself.sold += count", "self.sold = 1", "self.sold = 1"),
         ("sums.Shop.give_back", "return count", "", ""),
         ("LIMIT", "3", "4", "LIMIT = 4"),
         ("raft.sums", "from os import path, sep", "sep = 1", "sep = 1"),
