@@ -91,7 +91,7 @@ def credentials(ca: Authority, pair: KeyPair | None) -> grpc.ChannelCredentials:
 
 
 def secure_cluster(ca: Authority, folder: Path, size: int = 3, secret: str = "kit-token") -> Cluster:
-    """Return an unstarted cluster under TLS, with a client's certificate for the kit."""
+    """Return an unstarted cluster under TLS, with a client's certificate for the harness."""
     cluster = Cluster(SecureDqlite(ca), size, directory=folder, secret=secret)
     client = ca.issue("kit-client")
     for member in cluster.members:

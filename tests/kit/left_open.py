@@ -67,6 +67,8 @@ def _left_open_by(request: pytest.FixtureRequest) -> Iterator[dict[tuple[str, st
     yield left_by
     if request.session.testsfailed > failed:
         return  # the traceback holds what the test had open
+    if request.session.exitstatus == pytest.ExitCode.INTERRUPTED:
+        return
     if request.node.nodeid.startswith(EXEMPT_PATHS):
         return
     gc.collect()

@@ -31,7 +31,7 @@ MUTANTS: Final = (
         likely=("test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed",),
     ),
     Mutant(
-        name="removal-told-before-it-is-durable",
+        name="removal-announced-before-it-is-durable",
         within="RaftDriver._send",
         old="self._removals and message.commit >= self._removals[0]",
         new="False",
@@ -41,7 +41,7 @@ MUTANTS: Final = (
         likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),
     Mutant(
-        name="removal-never-told-again",
+        name="removal-never-announced-again",
         within="RaftDriver._on_commit_durable",
         old="""
             for message in withheld.values():
@@ -96,7 +96,7 @@ MUTANTS: Final = (
         likely=("test_replica_batch_delay",),
     ),
     Mutant(
-        name="news-told-once-for-all",
+        name="news-reported-once-for-all",
         within="CommitNotifier._fire",
         old="loop.call_at(self._due_s, self._fire)",
         new="None",

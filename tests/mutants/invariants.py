@@ -576,8 +576,8 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_cluster_shrinks_to_one_voter_under_message_loss",
             ),
             (
-                "removal-told-before-it-is-durable",
-                "removal-never-told-again",
+                "removal-announced-before-it-is-durable",
+                "removal-never-announced-again",
                 "removals-forgotten-at-a-start",
                 "replaced-removal-held-back-for-ever",
                 "shrinking-without-a-demotion",
