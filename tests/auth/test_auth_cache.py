@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from pathlib import Path
 
 import apsw
@@ -55,10 +56,11 @@ class AuthMember:
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> AuthMember:
+def member(tmp_path: Path) -> Iterator[AuthMember]:
     one = AuthMember(tmp_path / "one")
     one.become_leader()
-    return one
+    yield one
+    one.session.close()
 
 
 def users(member: AuthMember) -> list[str]:
