@@ -45,6 +45,6 @@ MUTANTS: Final = (
         slip="closing the connection seems to withdraw the request",
         breaks="the writes of a connection take effect in order",
         chosen_from="code",
-        likely=("test_an_interrupted_write_cannot_overtake_the_next_one",),
+        likely=("test_no_write_is_sent_until_the_fence_has_been_committed",),
     ),
 )
