@@ -13,6 +13,8 @@ from re import _parser
 
 import pytest
 
+pytestmark = pytest.mark.extended  # these rules concern the sources, not the behaviour of the product
+
 ROOT = Path(__file__).resolve().parent.parent
 FUNCTION_MAX_LINES = 50
 BANNED_NAMES = {"utils", "util", "helpers", "helper", "manager", "common", "base", "misc"}

@@ -40,7 +40,6 @@ def project(tmp_path: Path) -> Path:
     return root
 
 
-@pytest.mark.extended
 def test_a_mutant_is_killed_only_by_a_test_that_passes_without_it(project: Path) -> None:
     mutants = [mutant("number * 3"), mutant("number ** 2")]
     reported: list[Verdict] = []

@@ -4,7 +4,7 @@
   the marker ``core``. They run with the first value of a parameter ``seed`` only, and a test with
   the marker ``sampled`` runs with its first case only.
 - ``extended`` is what ``make test-all`` adds: the remaining seeds and cases, the other tests with
-  servers, the tests with the marker ``extended``, and those of jepsen/ and bench/.
+  servers, the tests with the marker ``extended``, and those of the test tools, such as jepsen/ and bench/.
 - ``long`` is what only ``--long`` and ``make release-check`` run: the tests with that marker.
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 QUICK_LEVELS: Final = ("core", "extended")
-TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/")
+TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/", "tests/mutants/", "tests/run/", "tests/surface/")
 LEVEL: Final = pytest.StashKey[str]()
 
 

@@ -84,7 +84,6 @@ def test_naming_only_a_long_test_fails_and_names_the_option(tmp_path):
     assert "--long" in done.stdout
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("module", "printed"),
     [

@@ -82,7 +82,6 @@ def test_servers_record_their_requests_and_responses(tmp_path: Path, monkeypatch
     }
 
 
-@pytest.mark.extended
 def test_an_uncovered_field_is_reported_unless_it_is_exempt() -> None:
     lease = CallField(PUT, "request", "lease")
     everything = Recording({*fields()}, {(one.code, one.text) for one in texts()})
@@ -95,7 +94,6 @@ def test_an_uncovered_field_is_reported_unless_it_is_exempt() -> None:
     assert list(stale_exemptions(everything, reasons)) == ["KV/Put * lease"]
 
 
-@pytest.mark.extended
 def test_a_text_from_the_error_table_must_come_from_a_real_server() -> None:
     text = next(one for one in texts_from_table() if one.code == "NOT_FOUND")
     everything = {(one.code, one.text) for one in texts()}
