@@ -238,8 +238,10 @@ def test_a_wait_that_passes_its_deadline_leaves_no_key(clusters: tuple[Cluster, 
                 client.raw(LOCK + "Lock", request.SerializeToString(), timeout_s=1.0)
                 found = "OK"
             except RpcFailed as refused:
-                found = refused.code
-            assert found == code
+                # If etcd notices the deadline before its client does, it reports it with the code UNKNOWN.
+                is_etcds_deadline = cluster.product.name == "etcd" and refused.text == "context deadline exceeded"
+                found = "DEADLINE_EXCEEDED" if is_etcds_deadline else refused.code
+            assert found == code, cluster.product.name
         deadline = time.monotonic() + 5.0
         while len(keys := [kv.key for kv in client.prefix(b"late/").kvs]) > 1:
             assert time.monotonic() < deadline

@@ -60,6 +60,6 @@ def test_processes_share_a_study(url: str, kill_leader: Callable[[], None]) -> N
     trials = study.trials
     assert [trial.number for trial in trials] == [*range(PROCESSES * TRIALS)]
     assert {trial.state for trial in trials} == {optuna.trial.TrialState.COMPLETE}
-    assert all(trial.user_attrs["square"] == trial.params["x"] ** 2 for trial in trials)
+    assert all(trial.user_attrs["square"] == trial.params["x"] * trial.params["x"] for trial in trials)
     assert study.best_value == min((trial.params["x"] - 2) ** 2 for trial in trials)
     storage.engine.dispose()

@@ -128,7 +128,6 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     return next(member for member in cluster.members if member is not leader)
 
 
-@pytest.mark.core
 def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
@@ -156,7 +155,6 @@ def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, foll
     MOVED.update((promoted, "etcd_network_known_peers", "os_fd_limit"))
 
 
-@pytest.mark.core
 def test_request_metrics(leader: ServerProcess, follower: ServerProcess) -> None:
     before, there = scrape(leader), scrape(follower)
     client = leader.client
@@ -451,6 +449,7 @@ def test_tls_handshake_and_expiry_metrics(tmp_path) -> None:
 
 
 def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> None:
+    """It counts what the other tests of this file have seen, so they must all have one level."""
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")
