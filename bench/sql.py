@@ -37,11 +37,11 @@ from bench.report import format_cell, ratio_to_peer
 from bench.scenarios import FAILURES
 from dqlite_py.client import sockets
 from dqlite_py.client.connection import open_connection
-from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.grpc_transport import GrpcTransport
-from dqlite_py.client.session import DriverSession
-from dqlite_py.client.settings import Settings
 from dqlite_py.http.h2 import frames
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.session import DriverSession
+from dqlite_py.session.settings import Settings
 from harness.processes import Cluster, ServerProcess, addresses, eventually
 from harness.products import TOKEN, Address, Dqlite, Options
 

@@ -18,7 +18,7 @@ from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, FailureDiagnosis, diagnose
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget
 from dqlite_py.cli.rpc import ServerCallFailed
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
-from dqlite_py.client.failover import FailoverClient
+from dqlite_py.session.failover import FailoverClient
 
 NOTICE_DELAY_S: Final = 1.0  # before "still trying" is printed
 PROBE_INTERVAL_S: Final = 0.2

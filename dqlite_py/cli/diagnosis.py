@@ -119,7 +119,7 @@ def diagnose_error(message: str, target: ServerTarget) -> FailureDiagnosis:
 def explain_driver_error(message: str, target: ServerTarget) -> click.ClickException:
     """Convert an error message of the SQL driver to a command-line error, with any advice."""
     # Imported lazily; a caller with a driver error has already loaded it.
-    from dqlite_py.client.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT
+    from dqlite_py.session.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT
 
     if message.endswith(STATUS_HINT):  # it already names the next step
         return click.ClickException(printable(message))

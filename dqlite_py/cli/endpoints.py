@@ -27,8 +27,8 @@ from dqlite_py.system.tls.authority import (
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 
 if TYPE_CHECKING:
-    from dqlite_py.client.settings import Settings
-    from dqlite_py.client.transport import Transport
+    from dqlite_py.session.settings import Settings
+    from dqlite_py.session.transport import Transport
 
 # --- targets: plaintext, or TLS as with etcdctl's flags -------------------------------------------
 DEFAULT_CLIENT_PORT: Final = 2379
@@ -271,7 +271,7 @@ def current_credentials() -> tuple[str, str] | None:
 
 def driver_settings(addresses: Iterable[str], **settings: Any) -> Settings:
     """Return settings for the SQL driver, with the running command's ``--user``."""
-    from dqlite_py.client.settings import Settings
+    from dqlite_py.session.settings import Settings
 
     user, password = current_credentials() or ("", "")
     return Settings(addresses=tuple(addresses), user=user, password=password, **settings)

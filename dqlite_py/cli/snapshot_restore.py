@@ -33,13 +33,14 @@ from dqlite_py.cli.snapshot_options import (
     resolve_snapshot_path,
     warn,
 )
-from dqlite_py.client import Connection, Error, admin
-from dqlite_py.client.session import open_session
-from dqlite_py.client.transport import run_blocking
+from dqlite_py.client import Connection, Error
+from dqlite_py.client.network import open_session
 from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import load
 from dqlite_py.pb import webhook_pb2
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
+from dqlite_py.session import admin
+from dqlite_py.session.transport import run_blocking
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable

@@ -27,7 +27,9 @@ from typing import Any, Final, TypeVar, overload
 from dqlite_py.client.aio import AsyncConnection, AsyncCursor
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.connection import Connection, Cursor, call_factory, url_settings
-from dqlite_py.client.exceptions import (
+from dqlite_py.client.feed import AsyncFeed, Feed, Transaction
+from dqlite_py.client.network import open_async_session, open_session
+from dqlite_py.session.exceptions import (
     DatabaseError,
     DataError,
     Error,
@@ -41,10 +43,9 @@ from dqlite_py.client.exceptions import (
     TransactionLost,
     Warning,  # noqa: A004 - PEP 249's name
 )
-from dqlite_py.client.feed import AsyncFeed, Feed, Transaction
-from dqlite_py.client.rows import Row
-from dqlite_py.client.session import DriverSession, open_async_session, open_session
-from dqlite_py.client.values import (
+from dqlite_py.session.rows import Row
+from dqlite_py.session.session import DriverSession
+from dqlite_py.session.values import (
     BINARY,
     DATETIME,
     NUMBER,

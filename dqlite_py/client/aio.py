@@ -8,12 +8,12 @@ from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
-from dqlite_py.client.exceptions import Error
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.rows import ResultSet
-from dqlite_py.client.scripts import execute_script
-from dqlite_py.client.session import DriverSession, ParameterValues
-from dqlite_py.client.statements import raise_if_several_statements
+from dqlite_py.session.exceptions import Error
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.scripts import execute_script
+from dqlite_py.session.session import DriverSession, ParameterValues
+from dqlite_py.session.statements import raise_if_several_statements
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
 from typing import Any, Self, overload
 
-from dqlite_py.client.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
-from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
-from dqlite_py.client.session_state import SQLITE_READONLY
-from dqlite_py.client.values import UnadaptedValue
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
+from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.session.session_state import SQLITE_READONLY
+from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier
 
 NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()

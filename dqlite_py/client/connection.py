@@ -14,21 +14,22 @@ from sqlite3 import PARSE_COLNAMES
 from threading import RLock
 from typing import Any, Final, Literal, Never, Self, TypeVar, cast, overload
 
-from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.extensions import require_extension
 from dqlite_py.client.feed import AsyncFeed, Feed
+from dqlite_py.client.network import open_session
 from dqlite_py.client.progress import with_progress_handler
-from dqlite_py.client.restore import temporary_database_copy
-from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
-from dqlite_py.client.scripts import execute_script
-from dqlite_py.client.session import DriverSession, ParameterValues, open_session
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.statements import raise_if_several_statements
 from dqlite_py.client.tracing import trace_statement
-from dqlite_py.client.transport import run_blocking
-from dqlite_py.client.values import make_row_converter, strip_column_type
 from dqlite_py.pb.sql_pb2 import Function
+from dqlite_py.session import backup, exceptions, forks
+from dqlite_py.session.restore import temporary_database_copy
+from dqlite_py.session.rows import NO_ROWS, Description, ResultSet, Row
+from dqlite_py.session.scripts import execute_script
+from dqlite_py.session.session import DriverSession, ParameterValues
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.statements import raise_if_several_statements
+from dqlite_py.session.transport import run_blocking
+from dqlite_py.session.values import make_row_converter, strip_column_type
 
 CursorT = TypeVar("CursorT", bound="Cursor")
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dqlite_py import sqltext
-from dqlite_py.client import exceptions
-from dqlite_py.client.session import DriverSession
+from dqlite_py.session import exceptions
+from dqlite_py.session.session import DriverSession
 
 
 async def require_extension(session: DriverSession, path: str) -> None:

@@ -9,11 +9,11 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
-from dqlite_py.client.exceptions import Error, ProgrammingError
-from dqlite_py.client.failover import FailoverClient
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import CHANGES_RPC, CallFailed, CallStream
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import Error, ProgrammingError
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transport import CHANGES_RPC, CallFailed, CallStream
 
 _NO_CHANGES: Final = msgpack.packb([])
 _WITHIN_TRANSACTION: Final = "m"  # the suffix of a position that is followed by more parts

@@ -14,13 +14,13 @@ from weakref import WeakSet
 
 from google.protobuf.message import Message
 
-from dqlite_py.client import forks
-from dqlite_py.client.server_errors import connect_failure_prefix
 from dqlite_py.client.sockets import ClientSocket, Dialer
-from dqlite_py.client.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
 from dqlite_py.http.grpc.client import CLIENT_PREFACE, HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.h2 import frames
+from dqlite_py.session import forks
+from dqlite_py.session.server_errors import connect_failure_prefix
+from dqlite_py.session.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
 
 PROBE_TIMEOUT_S = 1.0  # for probing a server that has closed the connection
 PING_TIMEOUT_MESSAGE = "the server stopped responding to keepalive pings"

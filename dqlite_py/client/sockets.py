@@ -16,10 +16,10 @@ from contextlib import suppress
 from typing import Any, Protocol
 from weakref import finalize
 
-from dqlite_py.client import forks
-from dqlite_py.client.exceptions import InterfaceError
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import raise_if_signal_handler_timeout
+from dqlite_py.session import forks
+from dqlite_py.session.exceptions import InterfaceError
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transport import raise_if_signal_handler_timeout
 
 MAX_PORT = 65535
 UNIX_HOST = "localhost"  # the name that the certificate of a Unix socket must have

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from dqlite_py import sqltext
-from dqlite_py.client import exceptions, statements
-from dqlite_py.client.function_calls import report_callback_error
-from dqlite_py.client.values import encode_parameters_into
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions, statements
+from dqlite_py.session.function_calls import report_callback_error
+from dqlite_py.session.values import encode_parameters_into
 
 _PLACEHOLDER: Final = re.compile(
     rf"{sqltext.QUOTED_OR_COMMENT}|\w[\w$]*|(\?[0-9]{{0,9}}|[:@$][\w$\x80-\U0010ffff]+)", re.DOTALL

@@ -9,15 +9,16 @@ from concurrent.futures import TimeoutError as NotYet
 from contextlib import closing
 from typing import Any, Final, Self
 
-from dqlite_py.client import Connecting, Connection, OperationalError, admin
+from dqlite_py.client import Connecting, Connection, OperationalError
 from dqlite_py.client.connection import call_factory
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import run_blocking
 from dqlite_py.config import flag_aliases, flag_names, load
 from dqlite_py.embedded.session import InProcessSession, open_async_session
 from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
 from dqlite_py.errors import InvalidSetting, ServerStopped, StartRefused
 from dqlite_py.server.backup_checks import require_valid_backup_settings
+from dqlite_py.session import admin
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transport import run_blocking
 from dqlite_py.system.log_fields import InlineFieldsHandler
 
 log = logging.getLogger(__name__)

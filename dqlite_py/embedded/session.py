@@ -12,17 +12,17 @@ from functools import partial
 from typing import Any, Final
 
 from dqlite_py import sqltext
-from dqlite_py.client import statements
-from dqlite_py.client.exceptions import from_statement_error, generic_sqlite_error, interrupted_error
-from dqlite_py.client.failover import FailoverClient
-from dqlite_py.client.rows import ResultSet
-from dqlite_py.client.session import DriverSession, ParameterValues
-from dqlite_py.client.session_state import depends_on_connection_state
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.embedded.thread import MemberThread
 from dqlite_py.embedded.transport import AsyncInProcessTransport, InProcessTransport
 from dqlite_py.errors import DqliteError
+from dqlite_py.session import statements
+from dqlite_py.session.exceptions import from_statement_error, generic_sqlite_error, interrupted_error
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.session import DriverSession, ParameterValues
+from dqlite_py.session.session_state import depends_on_connection_state
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.sql.values import decode_connection_state, encode_error
 from dqlite_py.sqlite.user.app_functions import AppFunctions
 from dqlite_py.sqlite.user.django_functions import FUNCTION_NAMES

@@ -10,12 +10,12 @@ from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from dqlite_py.api.routes import Route
-from dqlite_py.client import forks
 from dqlite_py.config import ServerConfig
 from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.errors import ServerStopped
 from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.server.server import HostProgram, Server, first_leaf_exception, run_server
+from dqlite_py.session import forks
 from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.system.event_loop import new_event_loop
 

@@ -18,7 +18,10 @@ from google.protobuf.message import Message
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.routes import CallContext, Route, as_message_list
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
-from dqlite_py.client.transport import (
+from dqlite_py.embedded.pending import PendingCall
+from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
+from dqlite_py.errors import ServerStopped
+from dqlite_py.session.transport import (
     READ_METHODS,
     CallFailed,
     CallInterrupted,
@@ -27,9 +30,6 @@ from dqlite_py.client.transport import (
     RpcMethod,
     raise_if_signal_handler_timeout,
 )
-from dqlite_py.embedded.pending import PendingCall
-from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
-from dqlite_py.errors import ServerStopped
 
 T = TypeVar("T")
 OWNER_CALL: Final = CallContext(caller=EMBEDDING_PROGRAM_CALLER)

@@ -41,7 +41,7 @@ class RedirectedDatabase(NamedTuple):
 
 def operational_error(message: str) -> Exception:
     """Return the driver's OperationalError, which is also a ``sqlite3.OperationalError``."""
-    from dqlite_py.client.exceptions import OperationalError
+    from dqlite_py.session.exceptions import OperationalError
 
     return OperationalError(message, SQLITE_CANTOPEN, "SQLITE_CANTOPEN")
 

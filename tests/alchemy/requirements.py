@@ -10,8 +10,8 @@ from typing import Any
 from sqlalchemy.testing import exclusions, provision
 from sqlalchemy.testing.requirements import SuiteRequirements
 
-from dqlite_py.client.settings import ISOLATION_LEVELS
 from dqlite_py.client.sqlalchemy.dialect import AUTOCOMMIT
+from dqlite_py.session.settings import ISOLATION_LEVELS
 from tests.kit import dialects
 
 dialects.register()

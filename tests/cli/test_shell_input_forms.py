@@ -11,9 +11,10 @@ from contextlib import closing
 
 import pytest
 
-from dqlite_py import inserts, sqltext
+from dqlite_py import sqltext
 from dqlite_py.cli.shell.batches import batch_writes
 from dqlite_py.cli.shell.splitter import split_input
+from dqlite_py.sqltext import inserts
 from harness.processes import eventually
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql

@@ -18,8 +18,8 @@ from dqlite_py.backup import snapshot_file
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
-from dqlite_py.client import exceptions
 from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.session import exceptions
 from dqlite_py.sql.machine import enforce_quota
 from dqlite_py.sqlite.user.statements import StatementError
 from harness.ports import free_ports

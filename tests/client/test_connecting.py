@@ -15,9 +15,10 @@ from sqlalchemy import create_engine, exc
 
 from dqlite_py import client
 from dqlite_py.api.error_codes import STATUS_BY_ERROR
-from dqlite_py.client import failover, sockets
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.transport import CallFailed
+from dqlite_py.client import sockets
+from dqlite_py.session import failover
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.transport import CallFailed
 from harness.processes import free_ports
 from tests.kit.fakes.sql import FakeSql
 

@@ -18,7 +18,6 @@ import pytest
 from dqlite_py import client
 from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.client.sockets import BlockingSocket, ClientSocket
-from dqlite_py.client.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
 from dqlite_py.errors import ClusterIdMismatch, to_wire
 from dqlite_py.http.grpc.client import GrpcClientConnection
 from dqlite_py.http.grpc.messages import frame_message
@@ -27,6 +26,7 @@ from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
 from dqlite_py.peers.frames import encode_frame
+from dqlite_py.session.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
 from tests.client.test_outcomes import DriverAndFake, connect_with_table, count
 from tests.kit.fakes.sql import FakeSql
 

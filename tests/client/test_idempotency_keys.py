@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 import dqlite_py
-from dqlite_py.client import idempotency_keys
+from dqlite_py.session import idempotency_keys
 from dqlite_py.sql import idempotency, idempotency_table
 from tests.kit.fakes.sql import FakeSql
 

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from dqlite_py import client
-from dqlite_py.client import session, transaction
+from dqlite_py.session import session, transaction
 from dqlite_py.sql import values
 from harness.ports import free_ports
 from tests.kit.clients.sql_drivers import Driver

@@ -14,8 +14,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py import sqltext
-from dqlite_py.client import statements
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import statements
 from tests.kit.fakes import sql as fake_sql
 from tests.kit.fakes.sql import FakeSql
 from tests.kit.fakes.sql_database import FakeDatabase

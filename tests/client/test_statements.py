@@ -4,7 +4,7 @@ import weakref
 
 import pytest
 
-from dqlite_py.client.statements import is_read_only, parameter_names
+from dqlite_py.session.statements import is_read_only, parameter_names
 from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, is_complete, split_statements, statement_verb
 
 

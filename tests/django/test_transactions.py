@@ -17,8 +17,8 @@ from django.db import IntegrityError, OperationalError, connections, transaction
 from django.db.utils import ConnectionHandler  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
-from dqlite_py.client.transaction import ClientTransaction  # noqa: E402
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
+from dqlite_py.session.transaction import ClientTransaction  # noqa: E402
 from harness.processes import free_ports  # noqa: E402
 from tests.kit.fakes.sql import FakeSql  # noqa: E402
 

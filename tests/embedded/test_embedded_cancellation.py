@@ -15,13 +15,13 @@ from typing import Any, cast
 import pytest
 
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
-from dqlite_py.client.exceptions import OperationalError, TransactionLost
-from dqlite_py.client.rows import ResultSet
-from dqlite_py.client.session import ClientTransaction
-from dqlite_py.client.transport import QUERY_RPC, TRANSACT_RPC, CallStream
 from dqlite_py.embedded.thread import MemberThread
 from dqlite_py.embedded.transport import AsyncInProcessTransport
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import OperationalError, TransactionLost
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.session import ClientTransaction
+from dqlite_py.session.transport import QUERY_RPC, TRANSACT_RPC, CallStream
 
 CHUNKS = 6
 

@@ -23,9 +23,9 @@ from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
 import dqlite_py
-from dqlite_py.client import admin
-from dqlite_py.client.transport import run_blocking
 from dqlite_py.redirection import files, proxies
+from dqlite_py.session import admin
+from dqlite_py.session.transport import run_blocking
 
 NOT_RUN = {
     # Its child process opens a local file, and the test waits for that process without a timeout.

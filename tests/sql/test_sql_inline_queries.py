@@ -12,8 +12,8 @@ import pytest
 
 from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
-from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.values import decode_rows
 from dqlite_py.sql import inline_query
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario

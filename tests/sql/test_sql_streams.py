@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.values import decode_rows
 from dqlite_py.sql import result_stream
 from dqlite_py.sql.result_stream import ResultStream
 from tests.kit.simulation.cluster import SimCluster

@@ -16,9 +16,9 @@ import pytest
 
 from dqlite_py.api.sql_http.load import UploadedBody
 from dqlite_py.backup import database_file
-from dqlite_py.client.dump import open_database_read_only
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.session.dump import open_database_read_only
 from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.sqlite.user import fts_snippets
 from dqlite_py.sqlite.user.connection_state import ConnectionState

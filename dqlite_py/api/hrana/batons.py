@@ -8,9 +8,9 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Final, NamedTuple
 
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.client.session_state import CONNECTION_PRAGMAS, SessionState
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.session_state import CONNECTION_PRAGMAS, SessionState
 
 SECRET_BYTES: Final = 16
 _CONNECTION: Final = struct.Struct(">?????Iqqq")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from dqlite_py.client import exceptions
+from dqlite_py.session import exceptions
 
 MAX_MESSAGE_CHARS: Final = 2000
 _SQLITE_PREFIX: Final = "SQLITE_"

@@ -16,10 +16,10 @@ from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step
 from dqlite_py.api.hrana.session import HranaSession, control_verb
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
-from dqlite_py.client import exceptions, statements
-from dqlite_py.client.rows import ResultSet
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.session import exceptions, statements
+from dqlite_py.session.rows import ResultSet
 from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS, split_statements
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write

@@ -11,19 +11,19 @@ from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import CONTROL_VERBS, Sql, Statement
 from dqlite_py.api.hrana.transport import LARGE_MESSAGE_BYTES, RouteTransport
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
-from dqlite_py.client import admin, exceptions, statements
-from dqlite_py.client.failover import FailoverClient
-from dqlite_py.client.idempotency_keys import IdempotencyKeyGenerator
-from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
-from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
-from dqlite_py.client.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transaction import MAX_REPLAY_BYTES
-from dqlite_py.client.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session import admin, exceptions, statements
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
+from dqlite_py.session.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transaction import MAX_REPLAY_BYTES
+from dqlite_py.session.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sqlite.user.columns import DESCRIBE_PREFIX
-from dqlite_py.transaction_control import parse_transaction_control
+from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 # How long a statement waits for a leader or for another writer. It exceeds the default of
 # --sql-idle-timeout, so that a writer outlasts an abandoned transaction.

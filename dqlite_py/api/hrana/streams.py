@@ -15,8 +15,8 @@ from dqlite_py.api.hrana.batons import SECRET_BYTES, Baton, invalid_baton_error,
 from dqlite_py.api.hrana.failures import HranaError
 from dqlite_py.api.hrana.session import HranaSession
 from dqlite_py.api.hrana.transport import RouteTransport
-from dqlite_py.client.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.loop.tenants import FairQuota, Tenant
+from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.sql.admission import ResultMemory
 
 MAX_STREAMS: Final = 4096

@@ -15,10 +15,10 @@ from google.protobuf.message import Message
 
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import CallContext, Route, as_message_list
-from dqlite_py.client.transport import CallFailed, CallMetadata, CallStream, RpcMethod
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.pb.sql_pb2 import QueryResponse
+from dqlite_py.session.transport import CallFailed, CallMetadata, CallStream, RpcMethod
 
 MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 MESSAGE_OVERHEAD_BYTES: Final = 512

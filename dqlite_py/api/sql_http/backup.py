@@ -13,10 +13,10 @@ from dqlite_py.api.sql_http.response import BufferedResponse
 from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, InProcessRpcCaller
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
 from dqlite_py.backup.database_file import SupervisedConnection, vacuum_into
-from dqlite_py.client import dump
-from dqlite_py.client.exceptions import DatabaseError
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session import dump
+from dqlite_py.session.exceptions import DatabaseError
 from dqlite_py.sqlite.user.statements import SQLITE_FULL, StatementError
 
 BINARY_CONTENT_TYPE: Final = "application/octet-stream"

@@ -24,7 +24,7 @@ from dqlite_py.api.sql_http import script_parser
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.transaction_control import parse_transaction_control
+from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 NO_STATEMENTS_MESSAGE: Final = 'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'

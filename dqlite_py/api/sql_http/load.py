@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import IO, Final
 
-from dqlite_py import inserts, sqltext
+from dqlite_py import sqltext
 from dqlite_py.api.sql_http import bidi_call
 from dqlite_py.api.sql_http.backup import copy_database_to_temp_file
 from dqlite_py.api.sql_http.error_messages import outcome_unknown_message
@@ -45,7 +45,8 @@ from dqlite_py.sql import values
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, StatementError
-from dqlite_py.transaction_control import parse_transaction_control
+from dqlite_py.sqltext import inserts
+from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 MAX_CONCURRENT_DUMP_LOADS: Final = 6  # each takes up to 15 MiB, plus its long statements
 SQLITE_MAGIC: Final = b"SQLite format 3\0"

@@ -15,7 +15,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 from dqlite_py.sqlite.user.statements import SQLITE_ERROR
 from dqlite_py.sqltext import statement_pattern
-from dqlite_py.transaction_control import (
+from dqlite_py.sqltext.transaction_control import (
     TOKEN,
     TRANSACTION_CONTROL_START,
     TransactionControl,

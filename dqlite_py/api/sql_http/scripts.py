@@ -39,7 +39,7 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_INTERRUPT,
     SQLITE_TOOBIG,
 )
-from dqlite_py.transaction_control import parse_transaction_control
+from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
 

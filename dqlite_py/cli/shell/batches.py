@@ -13,8 +13,8 @@ from typing import Final
 from dqlite_py import sqltext
 from dqlite_py.cli.shell.splitter import SingleStatement
 from dqlite_py.client import Connection
-from dqlite_py.client.rows import DML_VERBS
-from dqlite_py.client.scripts import MAX_BATCH_STATEMENTS, execute_dml
+from dqlite_py.session.rows import DML_VERBS
+from dqlite_py.session.scripts import MAX_BATCH_STATEMENTS, execute_dml
 
 MAX_BATCH_CHARACTERS: Final = 128 << 10
 _RETURNING: Final = re.compile("returning", re.IGNORECASE)

@@ -18,9 +18,10 @@ from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.cli.shell.stdin import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.client import Error, admin
-from dqlite_py.client.exceptions import LOGIN_HINT, STATUS_HINT, is_no_such_database
-from dqlite_py.client.transport import run_blocking
+from dqlite_py.client import Error
+from dqlite_py.session import admin
+from dqlite_py.session.exceptions import LOGIN_HINT, STATUS_HINT, is_no_such_database
+from dqlite_py.session.transport import run_blocking
 from dqlite_py.system.escaping import escape_controls, printable
 
 COMPLETION_NAMES_QUERY = """

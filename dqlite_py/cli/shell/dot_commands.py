@@ -22,8 +22,9 @@ from dqlite_py.cli.shell.file_commands import (
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, ShellQuit, SqlShell
 from dqlite_py.cli.suggestions import SQLITE3_DOT_ALIASES, closest_match
-from dqlite_py.client import Connection, OperationalError, admin
-from dqlite_py.client.transport import run_blocking
+from dqlite_py.client import Connection, OperationalError
+from dqlite_py.session import admin
+from dqlite_py.session.transport import run_blocking
 
 # The tables of etcd's keyspace are virtual, so SQLite lists them only as modules.
 KEYSPACE_TABLES_QUERY = """

@@ -21,9 +21,10 @@ from dqlite_py.cli.shell.csv_import import (
 )
 from dqlite_py.cli.shell.splitter import TRANSACTION_VERBS, leading_statements, split_input
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
-from dqlite_py.client import Connection, Error, admin, backup
-from dqlite_py.client import dump as dumps
-from dqlite_py.client.transport import run_blocking
+from dqlite_py.client import Connection, Error
+from dqlite_py.session import admin, backup
+from dqlite_py.session import dump as dumps
+from dqlite_py.session.transport import run_blocking
 from dqlite_py.sqltext import quote_identifier, statement_verb
 from dqlite_py.system.disk import atomic_write
 from dqlite_py.system.escaping import escape_controls

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from dqlite_py import sqltext
-from dqlite_py.client.session_state import CONNECTION_PRAGMAS
+from dqlite_py.session.session_state import CONNECTION_PRAGMAS
 from dqlite_py.sqltext import is_true_pragma_value, parse_pragma
 
 TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}

@@ -18,12 +18,13 @@ from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.shell.batches import WriteBatch
 from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
 from dqlite_py.cli.shell.splitter import SingleStatement, first_transaction
-from dqlite_py.client import Connection, Error, OperationalError, admin
-from dqlite_py.client.exceptions import is_no_such_database
-from dqlite_py.client.failover import FailoverClient
-from dqlite_py.client.session import open_session
-from dqlite_py.client.settings import Consistency, Settings
-from dqlite_py.client.transport import Transport, run_blocking
+from dqlite_py.client import Connection, Error, OperationalError
+from dqlite_py.client.network import open_session
+from dqlite_py.session import admin
+from dqlite_py.session.exceptions import is_no_such_database
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.settings import Consistency, Settings
+from dqlite_py.session.transport import Transport, run_blocking
 from dqlite_py.system.escaping import escape_controls
 
 KEYSPACE_DATABASE: Final = "etcd"

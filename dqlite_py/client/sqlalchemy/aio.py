@@ -16,9 +16,9 @@ from sqlalchemy.util import await_only
 
 import dqlite_py.client
 from dqlite_py.client import AsyncConnection, Connection, Cursor
-from dqlite_py.client.session import ParameterValues
 from dqlite_py.client.sqlalchemy.dialect import DqliteDialect
-from dqlite_py.client.transport import run_blocking
+from dqlite_py.session.session import ParameterValues
+from dqlite_py.session.transport import run_blocking
 
 
 class BufferedCursor(Cursor):

@@ -10,8 +10,8 @@ from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
-from dqlite_py.client.exceptions import Error, is_permission_denied
-from dqlite_py.client.settings import ISOLATION_LEVELS
+from dqlite_py.session.exceptions import Error, is_permission_denied
+from dqlite_py.session.settings import ISOLATION_LEVELS
 from dqlite_py.sqltext import statement_verb
 
 CONSISTENCY_OPTION = "dqlite_consistency"

@@ -21,13 +21,14 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
-from dqlite_py import callees, sqltext
-from dqlite_py.callees import Callee
+from dqlite_py import sqltext
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.user import bounded_functions
 from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
 from dqlite_py.sqlite.user.statements import StatementError
 from dqlite_py.sqlite.writers import schema_source
+from dqlite_py.sqltext import callees
+from dqlite_py.sqltext.callees import Callee
 from dqlite_py.vfs.checksums import DamagedPageError
 
 MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install

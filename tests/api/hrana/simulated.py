@@ -13,9 +13,9 @@ from uuid import UUID
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.hrana.paths import FORWARD_CALL
 from dqlite_py.api.http_auth import HttpAuthenticator
-from dqlite_py.client import failover, idempotency_keys, session
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server import ports
+from dqlite_py.session import failover, idempotency_keys, session
 from tests.api.hrana.hrana_client import decode_rows, execute
 from tests.kit.clients.web_client import call_handler, request
 from tests.kit.simulation.scenarios import run_scenario

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.api.sql_http.json_codec import parse_statements
 from dqlite_py.api.sql_http.script_parser import TransactionNesting
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.transaction_control import TransactionControl
+from dqlite_py.sqltext.transaction_control import TransactionControl
 from tests.api.sql_http.http_client import send_request
 
 

@@ -11,11 +11,12 @@ from itertools import count
 import pytest
 
 import dqlite_py
-from dqlite_py.client import admin, grpc_transport, session
-from dqlite_py.client.failover import Idempotency
-from dqlite_py.client.transaction import Request
-from dqlite_py.client.transport import EXECUTE_RPC, run_blocking
+from dqlite_py.client import grpc_transport
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import admin, session
+from dqlite_py.session.failover import Idempotency
+from dqlite_py.session.transaction import Request
+from dqlite_py.session.transport import EXECUTE_RPC, run_blocking
 from tests.client.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
 from tests.kit.fakes.sql import FakeSql
 

@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.client import blob, scripts, session
+from dqlite_py.client import blob
+from dqlite_py.session import scripts, session
 from harness.processes import Cluster, spawn
 from harness.products import Dqlite
 from tests.client.cancellation import steps

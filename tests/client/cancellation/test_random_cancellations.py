@@ -13,7 +13,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.client import blob, scripts, session
+from dqlite_py.client import blob
+from dqlite_py.session import scripts, session
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite

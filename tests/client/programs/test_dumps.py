@@ -14,7 +14,7 @@ import apsw
 import pytest
 
 import dqlite_py
-from dqlite_py.client import dump
+from dqlite_py.session import dump
 from tests.client.programs.contents import assert_same, contents
 
 pytestmark = pytest.mark.process

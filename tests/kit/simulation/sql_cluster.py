@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from dqlite_py.auth.state import Caller
-from dqlite_py.client.values import encode_parameters_into
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.assembly import ReplicaSettings
+from dqlite_py.session.values import encode_parameters_into
 from dqlite_py.sql.keyspace import KeyspaceTables
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sql.service import SqlService

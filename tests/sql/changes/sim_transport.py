@@ -9,13 +9,13 @@ from typing import Any
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.feed import ChangesHandler
 from dqlite_py.api.routes import CallContext
-from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transport import CallFailed
 from tests.kit.simulation.cluster import SimReplica
 from tests.kit.simulation.sql_cluster import NAME, SqlReplica
 

@@ -13,9 +13,9 @@ import pytest
 
 from dqlite_py import OperationalError
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.transport import CallFailed
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import (
     block_inbound,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from dqlite_py.client.restore import MAX_ATTEMPTS
+from dqlite_py.session.restore import MAX_ATTEMPTS
 from tests.kit.fakes.sql import FakeSql
 from tests.sql.restore.files import create_database_file
 

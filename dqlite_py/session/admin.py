@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.transport import CREATE_DATABASE_RPC, DROP_DATABASE_RPC, LIST_DATABASES_RPC, SET_QUOTA_RPC
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.failover import FailoverClient, Idempotency
+from dqlite_py.session.transport import CREATE_DATABASE_RPC, DROP_DATABASE_RPC, LIST_DATABASES_RPC, SET_QUOTA_RPC
 
 
 async def create_database(

@@ -15,10 +15,11 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.client import exceptions, forks
-from dqlite_py.client.server_errors import describe_failure, describe_failures
-from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import (
+from dqlite_py.pb import rpc_pb2
+from dqlite_py.session import exceptions, forks
+from dqlite_py.session.server_errors import describe_failure, describe_failures
+from dqlite_py.session.settings import Settings
+from dqlite_py.session.transport import (
     AUTHENTICATE_RPC,
     STATEMENT_METHODS,
     CallFailed,
@@ -27,7 +28,6 @@ from dqlite_py.client.transport import (
     RpcMethod,
     Transport,
 )
-from dqlite_py.pb import rpc_pb2
 
 log = logging.getLogger(__name__)
 

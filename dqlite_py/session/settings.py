@@ -9,8 +9,8 @@ from operator import index
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote
 
-from dqlite_py.client.exceptions import InterfaceError, InvalidSettingType, InvalidSettingValue
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import InterfaceError, InvalidSettingType, InvalidSettingValue
 
 DEFAULT_PORT = 2379
 ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dqlite_py.client.exceptions import IntegerTooLarge, ProgrammingError, require_encodable
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import IntegerTooLarge, ProgrammingError, require_encodable
 
 INTEGER_MIN, INTEGER_MAX = -(2**63), 2**63 - 1
 

@@ -17,12 +17,12 @@ from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
 
 from dqlite_py import sqltext
-from dqlite_py.client import exceptions, forks
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.rows import DML_VERBS
-from dqlite_py.client.transaction import ClientTransaction
-from dqlite_py.client.transport import HOLD_TEMPORARY_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions, forks
+from dqlite_py.session.failover import FailoverClient, Idempotency
+from dqlite_py.session.rows import DML_VERBS
+from dqlite_py.session.transaction import ClientTransaction
+from dqlite_py.session.transport import HOLD_TEMPORARY_RPC, CallFailed, CallMetadata, CallStream, Transport
 
 KEEPALIVE_INTERVAL_S: Final = 5.0
 _WORD: Final = re.compile(r"\w+")

@@ -11,12 +11,13 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
-from dqlite_py import inserts, sqltext
-from dqlite_py.client import statements
-from dqlite_py.client.exceptions import INTERRUPTED_MESSAGE, Error, NullInScript, TransactionLost
-from dqlite_py.client.rows import DML_VERBS
-from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
-from dqlite_py.client.temporary_tables import creates_temporary_object
+from dqlite_py import sqltext
+from dqlite_py.session import statements
+from dqlite_py.session.exceptions import INTERRUPTED_MESSAGE, Error, NullInScript, TransactionLost
+from dqlite_py.session.rows import DML_VERBS
+from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.session.temporary_tables import creates_temporary_object
+from dqlite_py.sqltext import inserts
 
 MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
 MAX_BATCH_STATEMENTS = 1000

@@ -17,32 +17,32 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py import sqltext
-from dqlite_py.client import admin, exceptions, statements
-from dqlite_py.client.deferred import DeferredTransaction, SnapshotUnsupported
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.functions import ConnectionFunctions
-from dqlite_py.client.idempotency_keys import (
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session import admin, exceptions, statements
+from dqlite_py.session.deferred import DeferredTransaction, SnapshotUnsupported
+from dqlite_py.session.failover import FailoverClient, Idempotency
+from dqlite_py.session.functions import ConnectionFunctions
+from dqlite_py.session.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
     IdempotencyKeyGenerator,
     earlier_write_in_flight_error,
     is_stale_key_error,
 )
-from dqlite_py.client.query_cache import CachedQuery
-from dqlite_py.client.restore import upload_database
-from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
-from dqlite_py.client.session_state import (
+from dqlite_py.session.query_cache import CachedQuery
+from dqlite_py.session.restore import upload_database
+from dqlite_py.session.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.session.session_state import (
     SQLITE_ERROR,
     SQLITE_TOOBIG,
     SessionState,
     depends_on_connection_state,
     last_change_count,
 )
-from dqlite_py.client.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
-from dqlite_py.client.temporary_tables import TemporaryTables
-from dqlite_py.client.transaction import TEMPORARY_LOST_MESSAGE, ClientTransaction, ReadSet, Request
-from dqlite_py.client.transport import EXECUTE_RPC, INTERRUPT_RPC, QUERY_RPC, READ_RPC, Transport
-from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
-from dqlite_py.pb import sql_pb2
+from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
+from dqlite_py.session.temporary_tables import TemporaryTables
+from dqlite_py.session.transaction import TEMPORARY_LOST_MESSAGE, ClientTransaction, ReadSet, Request
+from dqlite_py.session.transport import EXECUTE_RPC, INTERRUPT_RPC, QUERY_RPC, READ_RPC
+from dqlite_py.session.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
 
 T = TypeVar("T")
 ParameterValues = Sequence[Any] | Mapping[str, Any]
@@ -1022,33 +1022,3 @@ def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql
             chunk, size_bytes = following, own_bytes
     if chunk.parameters:
         yield chunk
-
-
-# --- opening sessions; the network code is imported on first use ----------------------------------
-def open_session(settings: Settings, dial: Callable[[str], Transport] | None = None) -> DriverSession:
-    """Return a session for blocking use: its coroutines never suspend, so they need no event loop.
-
-    ``dial`` replaces the function that creates the transport for a server's address. Raises
-    InterfaceError if a TLS file of the settings cannot be read.
-    """
-    if dial is not None:
-        return DriverSession(settings, FailoverClient(settings, dial))
-    from dqlite_py.client.grpc_transport import GrpcTransport
-    from dqlite_py.client.sockets import blocking_dialer, tls_context
-
-    line, secure = blocking_dialer(tls_context(settings)), settings.secure
-    servers = FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure), is_connecting=True)
-    return DriverSession(settings, servers)
-
-
-def open_async_session(settings: Settings) -> DriverSession:
-    """Return a session for the running event loop.
-
-    Raises InterfaceError if a TLS file of the settings cannot be read.
-    """
-    from dqlite_py.client.grpc_transport import AsyncGrpcTransport
-    from dqlite_py.client.sockets import async_dialer
-
-    line, secure = async_dialer(settings), settings.secure
-    servers = FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure), is_connecting=True)
-    return DriverSession(settings, servers)

@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from dqlite_py.client import exceptions
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.forks import CallOwnedByParent
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
-from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.failover import FailoverClient, Idempotency
+from dqlite_py.session.forks import CallOwnedByParent
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.session.values import decode_rows
 
 Request = sql_pb2.TransactRequest
 

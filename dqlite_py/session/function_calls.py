@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.client import exceptions
-from dqlite_py.client.values import INTEGER_MAX, INTEGER_MIN, decode_row
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.values import INTEGER_MAX, INTEGER_MIN, decode_row
 
 Call = sql_pb2.FunctionCall
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
-from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.failover import FailoverClient
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.transport import BACKUP_RPC, CallFailed
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import OperationalError
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.transport import BACKUP_RPC, CallFailed
 from dqlite_py.sqltext import quote_identifier
 
 

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Self, SupportsIndex, overload
 
-from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.transport import CallFailed, CallInterrupted, CallStream
-from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.transport import CallFailed, CallInterrupted, CallStream
+from dqlite_py.session.values import decode_rows
 
 INSERT_VERBS = {"INSERT", "REPLACE"}
 DML_VERBS = INSERT_VERBS | {"UPDATE", "DELETE"}

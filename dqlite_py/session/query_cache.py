@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dqlite_py.client.rows import Description, ResultSet
-from dqlite_py.client.settings import Consistency
-from dqlite_py.client.values import decode_rows, encode_parameters_into
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.rows import Description, ResultSet
+from dqlite_py.session.settings import Consistency
+from dqlite_py.session.values import decode_rows, encode_parameters_into
 
 
 class CachedQuery:

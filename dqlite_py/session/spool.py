@@ -6,9 +6,9 @@ import weakref
 from collections import deque
 from typing import IO
 
-from dqlite_py.client import forks
-from dqlite_py.client.transport import CallFailed
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import forks
+from dqlite_py.session.transport import CallFailed
 
 MAX_SPOOL_BYTES = 4 << 30
 

@@ -20,11 +20,18 @@ from sqlite3 import SQLITE_AUTH, SQLITE_DENY, SQLITE_LIMIT_SQL_LENGTH, SQLITE_OK
 from typing import Any, Final, TypeVar
 
 from dqlite_py import sqltext
-from dqlite_py.callees import BUILT_IN_COLLATIONS, IRREPLACEABLE, Callee, find_callees, lower_case_words, unquote
-from dqlite_py.client import exceptions
-from dqlite_py.client.function_calls import CallEvaluator, Implementation, run_authorizer
-from dqlite_py.client.statements import parse_transaction_control_or_raise
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.function_calls import CallEvaluator, Implementation, run_authorizer
+from dqlite_py.session.statements import parse_transaction_control_or_raise
+from dqlite_py.sqltext.callees import (
+    BUILT_IN_COLLATIONS,
+    IRREPLACEABLE,
+    Callee,
+    find_callees,
+    lower_case_words,
+    unquote,
+)
 
 T = TypeVar("T")
 # Runs a query at a consistency level, outside the connection's transaction, and returns all rows.

@@ -11,10 +11,10 @@ import math
 import re
 from typing import Any
 
-from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.rows import DML_VERBS, INSERT_VERBS, ResultSet
-from dqlite_py.client.statements import require_single_statement
 from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import OperationalError
+from dqlite_py.session.rows import DML_VERBS, INSERT_VERBS, ResultSet
+from dqlite_py.session.statements import require_single_statement
 from dqlite_py.sqltext import cache_by_sql, is_true_pragma_value, parse_pragma, token_texts
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.

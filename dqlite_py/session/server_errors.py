@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from dqlite_py.client import exceptions
-from dqlite_py.client.transport import CallFailed
+from dqlite_py.session import exceptions
+from dqlite_py.session.transport import CallFailed
 
 _ETCD_PREFIX: Final = "etcdserver: "
 _OWN_PREFIX: Final = "dqlite: "

@@ -7,7 +7,7 @@ import os
 from typing import Protocol
 from weakref import WeakSet
 
-from dqlite_py.client.transport import CallFailed
+from dqlite_py.session.transport import CallFailed
 
 
 class CallOwnedByParent(CallFailed):

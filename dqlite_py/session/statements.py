@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import re
 
-from dqlite_py.client.exceptions import Error, ProgrammingError, generic_sqlite_error
+from dqlite_py.session.exceptions import Error, ProgrammingError, generic_sqlite_error
 from dqlite_py.sqltext import QUOTED_OR_COMMENT, READ_VERBS, cache_by_sql, split_statements, statement_verb, token_texts
-from dqlite_py.transaction_control import TransactionControl, parse_transaction_control
+from dqlite_py.sqltext.transaction_control import TransactionControl, parse_transaction_control
 
 # The pragmas that change a database. All other pragmas read a value or configure a connection, and
 # the server decides which of those it accepts.

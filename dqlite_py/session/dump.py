@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from dqlite_py import sqltext
-from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
-from dqlite_py.client.session import DriverSession
-from dqlite_py.client.session_state import SQLITE_TOOBIG
-from dqlite_py.client.values import UnadaptedValue
+from dqlite_py.session.exceptions import DatabaseError, DataError, ProgrammingError
+from dqlite_py.session.session import DriverSession
+from dqlite_py.session.session_state import SQLITE_TOOBIG
+from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier, token_texts
 
 Row = tuple[Any, ...]

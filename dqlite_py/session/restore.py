@@ -13,17 +13,17 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from dqlite_py.client import exceptions
-from dqlite_py.client.failover import (
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.failover import (
     NOT_EXECUTED_MESSAGES,
     STALE_TOKEN_MESSAGES,
     TRANSIENT_CODES,
     FailoverClient,
     Idempotency,
 )
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.transport import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
-from dqlite_py.pb import sql_pb2
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.transport import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 
 Request = sql_pb2.RestoreRequest
 RestoreSource = sqlite3.Connection | str | os.PathLike[str]

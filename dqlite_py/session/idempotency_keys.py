@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from uuid import uuid4
 
-from dqlite_py.client.exceptions import Error, OperationalError, OutcomeUnknown
+from dqlite_py.session.exceptions import Error, OperationalError, OutcomeUnknown
 
 # Servers refuse a key whose version is older than the records that they still have.
 MAX_VERSION_AGE_S = 20.0

@@ -13,25 +13,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dqlite_py.client import exceptions, forks
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.function_calls import CallEvaluator
-from dqlite_py.client.rows import ResultSet
-from dqlite_py.client.server_errors import describe_failure
-from dqlite_py.client.settings import Consistency
-from dqlite_py.client.spool import ResponseSpool
-from dqlite_py.client.transaction import (
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions, forks
+from dqlite_py.session.failover import FailoverClient, Idempotency
+from dqlite_py.session.function_calls import CallEvaluator
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.settings import Consistency
+from dqlite_py.session.spool import ResponseSpool
+from dqlite_py.session.transaction import (
     ClientTransaction,
     ReadSet,
     ReplayHistory,
     Request,
     are_equivalent,
 )
-from dqlite_py.client.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
-from dqlite_py.client.values import decode_rows
-from dqlite_py.pb import sql_pb2
+from dqlite_py.session.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import quote_identifier
-from dqlite_py.transaction_control import TransactionControl
+from dqlite_py.sqltext.transaction_control import TransactionControl
 
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
 _SQLITE_INTERRUPT: Final = 9
