@@ -42,6 +42,12 @@ def record(session: SqlConnection, copy: pb.TemporaryCopy, user: str, version: i
     idempotency.store_record(session, copy.key, version // 2, _digest(copy.image), _MARKER, user, run_cleanup=False)
 
 
+def revoke(session: SqlConnection, key: str, user: str, version: int) -> None:
+    """Invalidate the copy with this key, in a transaction that changes the temporary database without a new copy."""
+    if next_key := choose_key(session, key, user, version, key):
+        record(session, pb.TemporaryCopy(key=next_key), user, version)
+
+
 def is_genuine(session: SqlConnection, copy: pb.TemporaryCopy, user: str) -> bool:
     """Return whether a leader has given this copy to this user in a commit whose record still exists."""
     try:

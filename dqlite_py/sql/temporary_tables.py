@@ -25,10 +25,11 @@ from dqlite_py.sql import temporary_copies
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.machine import whole_request_error
+from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.user.authorizer import SQLITE_TABLE_PREFIX, schema_hash
 from dqlite_py.sqlite.user.idle_connections import shrink_idle_connection, used_schema_bytes
-from dqlite_py.sqlite.user.statements import SQLITE_ABORT, SQLITE_FULL, SQLITE_MISUSE
+from dqlite_py.sqlite.user.statements import SQLITE_ABORT, SQLITE_FULL, SQLITE_MISUSE, StatementError, StatementRunner
 from dqlite_py.sqlite.writers import PrivateWriter
 
 RELEASE_CALL: Final = "sql.release_temporary"
@@ -241,9 +242,19 @@ class TransactionTemporaries:
                 objects.has_triggers = any(kind == "trigger" for kind, _ in rows)
 
     def make_copy(self, session: SqlConnection, version: int, transaction_key: str) -> None:
-        """(on the writer thread) Copy the temporary database for ``add_to_response``, if it is small."""
+        """(on the writer thread) Copy the temporary database for ``add_to_response``, if it is small.
+
+        Raises StatementError, and ends the transaction, if a virtual table cannot store its buffered writes.
+        """
         self._report = self._copy = None
-        if self._database is not None and (image := self._database.writer.image(temporary_copies.MAX_COPY_BYTES)):
+        if self._database is None:
+            return
+        try:
+            StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True).flush_virtual_tables()
+        except StatementError:
+            roll_back_transaction(self._database.writer.connection)  # the table may have discarded them
+            raise
+        if image := self._database.writer.image(temporary_copies.MAX_COPY_BYTES):
             key = temporary_copies.choose_key(session, self._database.copy_key, self._user, version, transaction_key)
             if key:
                 self._copy = pb.TemporaryCopy(key=key, image=image)
@@ -273,4 +284,6 @@ class TransactionTemporaries:
         if self._copy is not None:
             temporary_copies.record(session, self._copy, self._user, version)
             self._database.copy_key = self._copy.key
+        elif self._database.copy_key and self._database.writer.has_written:
+            temporary_copies.revoke(session, self._database.copy_key, self._user, version)
         self._database.prepare_commit()

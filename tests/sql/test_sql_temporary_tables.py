@@ -105,6 +105,77 @@ def test_a_commit_that_raft_discards_leaves_no_temporary_rows(tmp_path: Path) ->
     play_sql(tmp_path, scene)
 
 
+async def commit_with_copy(member: Any, hold_id: bytes, *statements: str) -> pb.TemporaryCopy:
+    """Commit a client's first temporary objects, and return the copy of them."""
+    transaction = SimTransaction(member)
+    await transaction.begin()
+    for sql in statements:
+        assert not (await transaction.send(execute=statement(sql), uses_temporary=True)).HasField("error"), sql
+    response = await transaction.send(copy_temporary=pb.TransactRequest.CopyTemporary())
+    assert not (await transaction.send(commit=pb.TransactRequest.Commit(temporary_id=hold_id))).HasField("error")
+    return response.temporary_copy
+
+
+async def query_copy(member: Any, copy: pb.TemporaryCopy, sql: str) -> Any:
+    """Return the rows of a query on the objects that are restored from a copy, or the name of the error."""
+    transaction = SimTransaction(member)
+    await transaction.begin(temporary_id=b"lost", temporary_copy=copy)
+    response = await transaction.send(execute=statement(sql), uses_temporary=True)
+    await transaction.give_up()
+    return response.error.name or [plain(row) for row in response.result.rows]
+
+
+def test_the_copy_has_the_buffered_writes_of_virtual_tables(tmp_path: Path) -> None:
+    words = ("'old'", "'new'", "v MATCH 'old OR new'")
+    modules = {  # two rows, and a condition that finds both through the index
+        "fts3(a)": words,
+        "fts4(a, prefix=2)": words,
+        "fts5(a)": words,
+        "fts5(a, content='', contentless_delete=1)": words,
+        "rtree(id, low, high)": ("NULL, 1, 2", "NULL, 3, 4", "low < 9"),
+    }
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        for module, (old, new, condition) in modules.items():
+            fill = (f"CREATE VIRTUAL TABLE temp.v USING {module}", f"INSERT INTO v VALUES ({old}), ({old})")
+            for last, rowids in ((f"INSERT INTO v VALUES ({new})", [1, 2, 3]), ("DELETE FROM v WHERE rowid = 1", [2])):
+                async with hold(leader) as hold_id:
+                    copy = await commit_with_copy(leader, hold_id, *fill, last)
+                found = await query_copy(leader, copy, f"SELECT rowid FROM v WHERE {condition} ORDER BY 1")
+                assert found == rowids, (module, last)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_commit_that_changes_the_tables_without_a_new_copy_invalidates_the_old_one(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        async with hold(leader) as hold_id:
+            copy = await commit_with_copy(leader, hold_id, CREATE)
+            await transact(leader, hold_id, "INSERT INTO t(b) SELECT a FROM mine")
+            assert await query_copy(leader, copy, COUNT) == [1]
+            await transact(leader, hold_id, "DELETE FROM mine")
+            assert await query_copy(leader, copy, COUNT) == "SQLITE_ABORT"
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_transaction_ends_if_its_buffered_writes_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writers, "MAX_TEMPORARY_DATABASE_BYTES", 60_000)
+    text = " ".join(f"{number:x}word" for number in range(6000))
+
+    async def scene(cluster: SimCluster) -> None:
+        transaction = SimTransaction(leader_of(cluster))
+        await transaction.begin()
+        for sql in ("CREATE VIRTUAL TABLE temp.v USING fts5(a, content='')", f"INSERT INTO v VALUES ('{text}')"):
+            assert not (await transaction.send(execute=statement(sql), uses_temporary=True)).HasField("error")
+        response = await transaction.send(copy_temporary=pb.TransactRequest.CopyTemporary())
+        assert (response.error.name, response.open) == ("SQLITE_FULL", False)
+
+    play_sql(tmp_path, scene)
+
+
 def test_tables_without_a_valid_hold_are_not_retained(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

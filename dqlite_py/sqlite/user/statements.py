@@ -512,23 +512,27 @@ class StatementRunner:
 
         Several requests share one transaction, so a failure at COMMIT could not be attributed to
         one of them. This method checks deferred foreign keys. It also makes virtual tables flush
-        their buffers, by opening a savepoint.
+        their buffers.
 
         Returns the number of rows that the virtual tables wrote, which SQLite includes in
         total_changes().
         """
         before = self._connection.total_changes()
         if not self._wrote_only_ordinary_tables:
-            try:
-                for statement in ("SAVEPOINT ended", "RELEASE ended"):
-                    self._connection.execute(statement)
-            except apsw.Error as error:
-                raise self._translate_error("", error) from error
+            self.flush_virtual_tables()
         written = self._connection.total_changes() - before
         self._require_foreign_keys()
         if self._log is not None:
             self._log.flush(ends_transaction=True)
         return written
+
+    def flush_virtual_tables(self) -> None:
+        """Make SQLite's virtual tables store their buffered writes, by opening a savepoint. Raises like ``run``."""
+        try:
+            for statement in ("SAVEPOINT ended", "RELEASE ended"):
+                self._connection.execute(statement)
+        except apsw.Error as error:
+            raise self._translate_error("", error) from error
 
     def _require_foreign_keys(self) -> None:
         """Raise StatementError for a violated deferred foreign key, without waiting for COMMIT."""
