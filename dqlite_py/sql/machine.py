@@ -137,10 +137,12 @@ class SqlMachine:
         """
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
-            for dropped in rebuild_stale_indexes(session):
+            for index in rebuild_stale_indexes(session):
                 log.warning(
-                    "dropped an index that another SQLite version built and that cannot be rebuilt; create it again",
-                    extra=dropped._asdict(),
+                    "dropped an index that another SQLite version built and that cannot be rebuilt; create it again"
+                    if index.is_dropped
+                    else "kept an index that may not match its table; run REINDEX on a connection of its application",
+                    extra=index._asdict(),
                 )
         if not newest:
             change_log.reset_log(session)

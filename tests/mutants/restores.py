@@ -52,7 +52,7 @@ MUTANTS: Final = (
     Mutant(
         name="restore-trusts-the-records",
         within="RestoreImage.prepare",
-        old="_check_btrees(source, trees, findings.unchecked)",
+        old="_check_btrees(source, trees, unverified)",
         new="None",
         slip="SQLite's integrity check seems to cover every table",
         breaks="an uploaded file cannot stop a server",

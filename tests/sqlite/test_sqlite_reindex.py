@@ -13,6 +13,7 @@ from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import reindex
 from dqlite_py.sqlite.user.authorizer import schema_hash
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
+from tests.sql.restore.files import WITH_OWN_BUILT_INS, seen_with_own_built_ins, write_with_own_built_ins
 
 TABLE = """CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, name TEXT, state TEXT, gone DATE, length,
     shown TEXT AS (r || ' m'), kept TEXT AS ('(' || r || ')') STORED)"""
@@ -81,12 +82,14 @@ def problems(session: apsw.Connection) -> list[str]:
 
 def test_an_index_built_by_an_older_version_is_rebuilt(tmp_path: Path) -> None:
     session = made_by_older(tmp_path / "file", *DOUBTFUL)
+    stored = session.execute("SELECT kept FROM t").fetchall()
     assert "row 3 missing from index i0" in problems(session)
     assert not reindex.has_current_version_stamp(session)
     assert reindex.rebuild_stale_indexes(session) == []
     assert reindex.has_current_version_stamp(session)
     assert problems(session) == ["ok"]
-    session.execute("UPDATE t SET name = 'null'")  # stored columns are computed again
+    assert session.execute("SELECT kept FROM t").fetchall() == stored
+    session.execute("UPDATE t SET name = 'null', r = r + 1")
     session.execute("DELETE FROM t WHERE id % 3 = 0")
     assert problems(session) == ["ok"]
 
@@ -95,7 +98,7 @@ def test_an_index_built_by_a_newer_version_is_malformed_until_it_is_rebuilt(tmp_
     require_older_sqlite()
     path = tmp_path / "file"
     session = apsw.Connection(str(path))
-    for statement in (TABLE, "CREATE INDEX i0 ON t(r || '')", "CREATE INDEX i1 ON t(kept)", FILL):
+    for statement in (TABLE, "CREATE INDEX i0 ON t(r || '')", "CREATE INDEX i1 ON t(lower(r))", FILL):
         session.execute(statement)
     session.close()
     assert run_on_older(DELETE, str(path)) == "malformed ok\n"
@@ -104,10 +107,32 @@ def test_an_index_built_by_a_newer_version_is_malformed_until_it_is_rebuilt(tmp_
 def test_an_index_that_cannot_be_rebuilt_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     session = made_by_older(tmp_path / "file", "ON t(r || '')", "ON t(kept)", "ON t(lower(name))")
     monkeypatch.setattr(reindex, "MAX_REINDEX_BYTES", 0)
-    dropped = reindex.rebuild_stale_indexes(session)
-    assert [one.index_name for one in dropped] == ["i0", "i1"]
-    assert dropped[0].sql == "CREATE INDEX i0 ON t(r || '')"
+    (dropped,) = reindex.rebuild_stale_indexes(session)
+    assert (dropped.index_name, dropped.sql, dropped.is_dropped) == ("i0", "CREATE INDEX i0 ON t(r || '')", True)
     assert problems(session) == ["ok"]
+
+
+def test_a_unique_index_that_cannot_be_rebuilt_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_older_sqlite()
+    run_on_older(MAKE, str(tmp_path / "file"), TABLE, "create /* */ unique index i ON t(r || '')", FILL)
+    monkeypatch.setattr(reindex, "MAX_REINDEX_BYTES", 0)
+    with closing(apsw.Connection(str(tmp_path / "file"))) as session:
+        assert [(one.index_name, one.is_dropped) for one in reindex.rebuild_stale_indexes(session)] == [("i", False)]
+        with pytest.raises(apsw.ConstraintError):
+            session.execute("INSERT INTO t(r) VALUES (0.5)")
+
+
+@pytest.mark.parametrize("schema", WITH_OWN_BUILT_INS)
+@pytest.mark.parametrize("rows", [6, 150])
+def test_a_table_that_a_client_wrote_with_its_own_built_ins_is_unchanged(
+    schema: str, rows: int, tmp_path: Path
+) -> None:
+    path = tmp_path / "file"
+    write_with_own_built_ins(path, schema, rows)
+    before = seen_with_own_built_ins(path)
+    with closing(apsw.Connection(str(path))) as leader:
+        assert not any(index.is_dropped for index in reindex.rebuild_stale_indexes(leader))
+    assert seen_with_own_built_ins(path) == before
 
 
 def test_the_version_stamp_exists_while_an_index_needs_it() -> None:

@@ -10,17 +10,21 @@ differ and rebuilds those that do. A member whose version differs from the stamp
 use such an index to the leader.
 
 An expression is version-independent if it cannot convert between numbers and texts.
+
+An index also differs from its table if a client wrote it with its own version of a built-in, such
+as lower() or NOCASE. That index is correct for that client, and is kept. No table is ever written.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.connections import SQLITE_VERSION, views_disabled
+from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
@@ -31,7 +35,7 @@ VERSION_STAMP_PREFIX: Final = "_dqlite_sqlite_"
 # For all indexes of a database, which must fit in one transaction.
 MAX_REINDEX_BYTES: Final = 32 << 20
 _INDEXES: Final = """
-    SELECT i.name, i.tbl_name, i.rootpage, i.sql, t.sql FROM sqlite_schema i
+    SELECT i.name, i.tbl_name, i.rootpage, i.sql FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
     WHERE i.type = 'index' AND i.name NOT GLOB '_dqlite_*' AND (
         EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') WHERE cid = -2)
@@ -57,28 +61,41 @@ _TEXT_FUNCTIONS: Final = frozenset(
         "coalesce", "ifnull", "nullif",
     )
 )  # fmt: skip
-_MAX_PROBLEMS: Final = 100  # SQLite reports no more for one table, even if there are more
-_MISSING_CALLEE_ERRORS: Final = ("no such function", "unknown function", "no such collation")
+MAX_PROBLEMS: Final = 100  # PRAGMA integrity_check reports no more for one table
+# EXPLAIN shows a function as "lower(1)", a collation as "NOCASE-8", and those of a key as "k(2,-NOCASE,B)".
+_CALLEE_OPERAND: Final = re.compile(r"k\(\d+,(?P<key>.*)\)|(?P<function>.+)\(-?\d+\)|(?P<collation>.+)-(?:8|16[LB]E)")
+_BINARY: Final = frozenset(("", "b", "binary"))
+# SQLite compiles these functions into other instructions, so EXPLAIN shows no call.
+_INLINE_FUNCTIONS: Final = frozenset(("coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood"))
+_DEFINITIONS: Final = """SELECT s.sql FROM sqlite_schema i, sqlite_schema s
+    WHERE i.type = 'index' AND i.name = ? AND s.sql NOT NULL AND (s.rowid = i.rowid OR s.name = i.tbl_name
+        AND EXISTS (SELECT 1 FROM temp.pragma_table_xinfo(i.tbl_name, 'main') WHERE hidden = 2))"""
+_ROW_POSITION: Final = re.compile(r"\brow (\d+)")  # the integrity check counts rows in their stored order
+# Whether a value is or contains a number with more digits than all SQLite versions convert alike.
+_HAS_LONG_NUMBER: Final = (
+    "CASE typeof({0}) WHEN 'real' THEN {0} <> CAST(printf('%.15g', {0}) AS REAL) "
+    f"WHEN 'text' THEN {{0}} GLOB '*.{'[0-9]' * 10}*' ELSE 0 END"
+)
 _OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 
 
 class VersionDependentIndex(NamedTuple):
     """An index whose content may depend on the SQLite version.
 
-    ``stored_columns`` has the name and expression of the stored generated columns that it may use.
+    ``inputs`` names the columns from which its entries may be computed.
     """
 
     name: str
     table: str
     root_page: int
     sql: str
-    stored_columns: tuple[tuple[str, str], ...]
+    inputs: tuple[str, ...]
 
 
 def version_dependent_indexes(session: Connection) -> list[VersionDependentIndex]:
     """Return the indexes whose content may depend on the SQLite version."""
     indexes = []
-    for name, table, root_page, sql, table_sql in session.execute(_INDEXES).fetchall():
+    for name, table, root_page, sql in session.execute(_INDEXES).fetchall():
         columns = session.execute(_COLUMNS, (table,)).fetchall()
         generated = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
         texts = {column.lower(): _is_text(kind) for column, kind, _ in columns}
@@ -86,9 +103,8 @@ def version_dependent_indexes(session: Connection) -> list[VersionDependentIndex
         uses_generated = not sql or not generated.isdisjoint(words)
         if not uses_generated and _is_version_independent(words[words.index("on") + 2 :], texts):
             continue
-        stored = [column for column, _, hidden in columns if hidden == 3 and uses_generated]
-        terms = tuple((column, _generated_expression(table_sql, column)) for column in stored)
-        indexes.append(VersionDependentIndex(name, table, root_page, sql, terms))
+        inputs = tuple(column for column, _, _ in columns if uses_generated or column.lower() in words)
+        indexes.append(VersionDependentIndex(name, table, root_page, sql, inputs))
     return indexes
 
 
@@ -133,24 +149,25 @@ def _has_digit(word: str) -> bool:
     return any(map(str.isdecimal, word))
 
 
-def _generated_expression(table_sql: str, column: str) -> str:
-    """Return the expression of a generated column from its CREATE TABLE statement."""
-    depth, begins, is_column = 0, -1, False
-    before = ""
-    for token in sqltext.tokens(table_sql):
-        word = token.group()
-        if depth == 1 and before in ("(", ","):
-            is_column = word.strip('"`[]').lower() == column.lower()
-        if word == "(":
-            depth += 1
-            if depth == 2 and is_column and before.lower() == "as":
-                begins = token.end()
-        elif word == ")":
-            depth -= 1
-            if depth == 1 and begins >= 0:
-                return table_sql[begins : token.start()]
-        before = word
-    return "NULL"
+def index_callees(session: Connection, index: str) -> set[str]:
+    """Return the functions and collations, except BINARY, on which the entries of an index may depend.
+
+    The names are in lower case. Raises apsw.SQLError if the connection lacks one of them.
+    """
+    names: set[str] = set()
+    for _, opcode, _, _, _, operand, *_ in session.execute(
+        f"EXPLAIN REINDEX main.{quote_identifier(index)}"
+    ).fetchall():
+        if opcode != "String8" and (found := _CALLEE_OPERAND.fullmatch(str(operand))):
+            names.update(name.removeprefix("-") for name in found[found.lastgroup or 0].lower().split(","))
+    for (sql,) in session.execute(_DEFINITIONS, (index,)).fetchall():
+        names |= _INLINE_FUNCTIONS.intersection(word.strip('"`[]').lower() for word in sqltext.token_texts(sql))
+    return names - _BINARY
+
+
+def is_about(problem: str, name: str) -> bool:
+    """Return whether a line of SQLite's integrity check reports the entries of this index or WITHOUT ROWID table."""
+    return problem.endswith((f" index {name}", f" order for {name}")) or problem.startswith(f"index {name} ")
 
 
 # --- on the leader --------------------------------------------------------------------------------
@@ -158,10 +175,10 @@ def write_version_stamp(session: Connection) -> None:
     """Record this SQLite version in the schema if the content of any SQL index depends on it.
 
     The version is stored as the name of an empty table, and records of other versions are removed.
-    All indexes must already be correct for this version.
+    Outdated indexes must already have been rebuilt.
     """
     current = [name for (name,) in session.execute(_STAMPS)]
-    wanted = [_version_stamp(session)] if version_dependent_indexes(session) else []
+    wanted = [version_stamp(session)] if version_dependent_indexes(session) else []
     if current != wanted:
         for name in current:
             session.execute(f"DROP TABLE {quote_identifier(name)}")
@@ -171,59 +188,88 @@ def write_version_stamp(session: Connection) -> None:
 
 def has_current_version_stamp(session: Connection) -> bool:
     """Return whether the schema records that this SQLite version built the database's indexes."""
-    return [name for (name,) in session.execute(_STAMPS)] == [_version_stamp(session)]
+    return [name for (name,) in session.execute(_STAMPS)] == [version_stamp(session)]
 
 
-def _version_stamp(session: Connection) -> str:
+def version_stamp(session: Connection) -> str:
     """Return the stamp of this SQLite version and its extensions, whose functions an index may call."""
     return VERSION_STAMP_PREFIX + SQLITE_VERSION + extensions_of(session).version_suffix
 
 
-class DroppedIndex(NamedTuple):
-    """An index that was dropped because it could not be rebuilt, with the SQL to recreate it."""
+class UnrepairedIndex(NamedTuple):
+    """An index that may not match its table and was not rebuilt, with the SQL that creates it."""
 
     index_name: str
     reason: str
     sql: str
+    is_dropped: bool = False
 
 
-def rebuild_stale_indexes(session: Connection) -> list[DroppedIndex]:
-    """Rebuild the SQL indexes whose entries differ from what this SQLite version computes.
+def rebuild_stale_indexes(session: Connection) -> list[UnrepairedIndex]:
+    """Rebuild the SQL indexes that another SQLite version has filled differently, and record this version.
 
-    The version is then recorded in the schema. An index that cannot be rebuilt is dropped. Returns
-    the dropped indexes.
+    An index that cannot be rebuilt is dropped, unless it enforces a constraint. Returns the indexes
+    that were dropped, or kept although they may not match their tables.
+    """
+    unrepaired = []
+    left_bytes = MAX_REINDEX_BYTES
+    for index, is_outdated in mismatched_indexes(session):
+        if not is_outdated:
+            reason = "a client may have written it with its own version of a built-in function or collation"
+            unrepaired.append(UnrepairedIndex(index.name, reason, index.sql))
+            continue
+        left_bytes -= _size(session, index.name)
+        if reason := _reindex(session, index, fits=left_bytes >= 0):
+            is_dropped = bool(index.sql) and not index.sql.startswith("CREATE UNIQUE")  # SQLite normalizes these words
+            if is_dropped:
+                session.execute(f"DROP INDEX {quote_identifier(index.name)}")
+            unrepaired.append(UnrepairedIndex(index.name, reason, index.sql, is_dropped))
+    write_version_stamp(session)
+    return unrepaired
+
+
+def mismatched_indexes(session: Connection) -> Iterator[tuple[VersionDependentIndex, bool]]:
+    """Yield each version-dependent index that may not match its table, and whether another version explains that.
+
+    The caller rebuilds an index before it takes the next, so that its problems do not hide those of others.
     """
     by_table: dict[str, list[VersionDependentIndex]] = {}
     for index in version_dependent_indexes(session):
         by_table.setdefault(index.table, []).append(index)
-    dropped: list[DroppedIndex] = []
-    left_bytes = MAX_REINDEX_BYTES
-    for table, indexes in by_table.items():
-        check = f"PRAGMA integrity_check({quote_identifier(table)})"
-        try:
-            problems = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
-        except (apsw.SQLError, apsw.TooBigError):
-            continue  # the table needs a collation or a function that only a client has
-        for index in list(indexes):
-            if index.name not in problems and len(problems) < _MAX_PROBLEMS:
-                continue
-            left_bytes -= _size(session, index.name)
-            if reason := _reindex(session, index, fits=left_bytes >= 0):
-                dropped.append(_drop(session, index, reason))
-                indexes.remove(index)
-        # This must come after the rebuild, because an update must find the row in every index.
-        used_bytes, reason = _recompute_stored_columns(session, table, indexes, left_bytes)
-        left_bytes -= used_bytes
-        if reason:
-            dropped += [_drop(session, index, reason) for index in indexes]
-    write_version_stamp(session)
-    return dropped
+    for table in by_table:
+        while pending := by_table[table]:
+            try:
+                problems = [
+                    str(row[0]) for row in session.execute(f"PRAGMA integrity_check({quote_identifier(table)})")
+                ]
+            except (apsw.SQLError, apsw.TooBigError):
+                break  # the table needs a collation or a function that only a client has
+            found = [index for index in pending if any(is_about(problem, index.name) for problem in problems)]
+            if len(problems) < MAX_PROBLEMS:
+                pending = found  # the report is complete
+            found = found or pending
+            by_table[table] = [index for index in pending if index not in found]
+            for index in found:
+                yield index, _is_outdated(session, index, [one for one in problems if is_about(one, index.name)])
 
 
-def _drop(session: Connection, index: VersionDependentIndex, reason: str) -> DroppedIndex:
-    if index.sql:  # otherwise it belongs to a constraint and cannot be dropped
-        session.execute(f"DROP INDEX {quote_identifier(index.name)}")
-    return DroppedIndex(index.name, reason, index.sql)
+def _is_outdated(session: Connection, index: VersionDependentIndex, problems: Sequence[str]) -> bool:
+    """Return whether another version of SQLite or of an extension explains the ``problems`` of an index.
+
+    If the index uses a built-in that a client can replace, each reported row must have a number that
+    versions convert differently.
+    """
+    of_extensions = (extension.sql_names for extension in extensions_of(session).installed)
+    if not index_callees(session, index.name).difference(*of_extensions):
+        return True
+    positions = [found[1] for problem in problems if (found := _ROW_POSITION.search(problem))]
+    has_number = " OR ".join(_HAS_LONG_NUMBER.format(quote_identifier(column)) for column in index.inputs) or "0"
+    query = f"""SELECT min(has_number) FROM (SELECT row_number() OVER () AS position, {has_number} AS has_number
+        FROM {quote_identifier(index.table)} NOT INDEXED) WHERE position IN ({", ".join(positions)})"""  # noqa: S608
+    try:
+        return bool(session.execute(query).fetchall()[0][0])
+    except (apsw.SQLError, apsw.TooBigError):
+        return False  # the query exceeds one of SQLite's limits
 
 
 def _size(session: Connection, name: str) -> int:
@@ -231,70 +277,15 @@ def _size(session: Connection, name: str) -> int:
     return int(session.execute(query, (name,)).fetchall()[0][0] or 0)
 
 
-def _sizes(session: Connection, table: str) -> tuple[int, int]:
-    """Return a pair: the size of ``table`` with its indexes, and the cost of updating one row.
-
-    Both are in bytes. The cost assumes that an update rewrites one page of the table and one page
-    of each index.
-    """
-    names = "SELECT name FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
-    btrees = [name for (name,) in session.execute(names, (table,))]
-    ((page_bytes,),) = session.execute("PRAGMA page_size")
-    return sum(_size(session, name) for name in btrees), len(btrees) * page_bytes
-
-
 def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -> str:
     """Rebuild an index. Return the reason if that fails, otherwise an empty string."""
     if not fits:
         return "the index is too large to rebuild automatically"
     try:
-        session.execute(f"REINDEX {quote_identifier(index.name)}")
+        session.execute(f"REINDEX main.{quote_identifier(index.name)}")
     except (apsw.ConstraintError, apsw.SQLError) as error:
         return str(error)
     return ""
-
-
-def _recompute_stored_columns(
-    session: Connection, table: str, indexes: Sequence[VersionDependentIndex], max_bytes: int
-) -> tuple[int, str]:
-    """Update the rows whose stored generated columns are wrong for this SQLite version.
-
-    Otherwise the next UPDATE of such a row would recompute the column, and an index on it could
-    become wrong. Returns a pair: an upper bound for the bytes changed, and the reason for a failure
-    (empty on success).
-    """
-    stored = next((index.stored_columns for index in indexes if index.stored_columns), ())
-    if not stored:
-        return 0, ""
-    where = " OR ".join(f"{quote_identifier(column)} IS NOT ({term})" for column, term in stored)
-    query = f"SELECT count(*) FROM {quote_identifier(table)} WHERE "  # noqa: S608
-    try:
-        ((rows,),) = session.execute(query + where)
-    except apsw.SQLError as error:
-        if str(error).startswith(_MISSING_CALLEE_ERRORS):
-            return 0, ""  # only a client can compute the values, and its indexes match the stored ones
-        where = "1"  # the definition was not parsed correctly, so any row may differ
-        ((rows,),) = session.execute(query + where)
-    all_bytes, row_bytes = _sizes(session, table)
-    size_bytes = min(all_bytes, rows * row_bytes)
-    if size_bytes > max_bytes:
-        return 0, "the stored generated columns are too large to recompute automatically"
-    with views_disabled(session):
-        ((without_rowid,),) = session.execute(
-            "SELECT wr FROM temp.pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
-        )
-    key = "rowid"
-    if without_rowid:
-        ((key,),) = session.execute("SELECT name FROM temp.pragma_table_info(?) WHERE pk = 1", (table,))
-    session.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
-    try:
-        same = f"{quote_identifier(key)} = {quote_identifier(key)}"
-        session.execute(f"UPDATE {quote_identifier(table)} SET {same} WHERE {where}")  # noqa: S608
-    except (apsw.ConstraintError, apsw.SQLError) as error:
-        return 0, "" if str(error).startswith(_MISSING_CALLEE_ERRORS) else str(error)
-    finally:
-        session.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 1)
-    return size_bytes, ""
 
 
 # --- on any member --------------------------------------------------------------------------------

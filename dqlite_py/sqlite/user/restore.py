@@ -4,6 +4,10 @@ A damaged page in a replicated database stops every member, so the upload is che
 before any of it is replicated. It is then rebuilt with the settings that all replicated databases
 share: their page size, UTF-8 and incremental vacuum. All of this happens in temporary files, and
 any failure fails only the restore, never the server.
+
+The rows of a table are never recomputed. The program that wrote the file may have had its own version
+of any function or collation, so an index that uses one is copied as it is, even if it does not match
+its table under the server's.
 """
 
 from __future__ import annotations
@@ -12,9 +16,8 @@ import errno
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 import apsw
@@ -45,7 +48,6 @@ _COUNT_VALID_FOR: Final = slice(92, 96)
 _WAL, _ROLLBACK_JOURNAL = b"\2\2", b"\1\1"
 
 _PROGRESS_STEPS: Final = 20_000
-_MAX_PROBLEMS: Final = 100  # PRAGMA integrity_check reports no more for one table
 _COPIED_ROWS: Final = 16  # at a time; a stored response has up to 1 MiB
 # PRAGMA integrity_check reports these for rows that violate a constraint, which is not damage.
 _VIOLATIONS: Final = (
@@ -57,7 +59,6 @@ _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
-_MISSING_FEATURES: Final = ("no such collation sequence", "no such function", "unknown function")
 _SERVER_TABLES: Final = re.compile(rf"{SERVER_TABLE_PREFIX}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)")
 _TOO_EXPENSIVE: Final = "checking it took too much time or memory"
 _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
@@ -106,18 +107,6 @@ def as_restore_errors() -> Iterator[None]:
         raise restore_error(apsw.SQLITE_NOMEM, "the leader is out of memory") from error
 
 
-@dataclass(slots=True)
-class _Findings:
-    """The results of the integrity check of an uploaded database file.
-
-    ``unchecked`` names the tables that SQLite could not check. ``stale_indexes`` names the SQL
-    indexes that must be rebuilt.
-    """
-
-    unchecked: set[str] = field(default_factory=set)  # tables, in lower case
-    stale_indexes: list[str] = field(default_factory=list)  # see ``reindex``
-
-
 class RestoreImage:
     """The two temporary files of one restore: the uploaded database and its rebuilt copy.
 
@@ -154,28 +143,28 @@ class RestoreImage:
             header = self._check_header()
             with self._connect(UPLOAD_FILE) as source:
                 _require_small_schema(schema_text_bytes(source))
-                rows = btrees.schema_rows(source)
-                all_trees = btrees.describe_btrees(source, rows)
-                rows = _user_objects(rows)
+                all_rows = btrees.schema_rows(source)
+                all_trees = btrees.describe_btrees(source, all_rows)
+                rows = _user_objects(all_rows)
                 trees = [tree for tree in all_trees if not _is_server_object(tree.schema_row.table)]
                 _check_fts5_tables(rows)
+                is_utf8 = source.pragma("encoding") == "UTF-8"
                 with _within_limits(source):
-                    findings = _check_tables(source, trees)
+                    unverified = _check_tables(source, trees)
+                    rebuilt = _indexes_to_rebuild(source, trees, unverified, is_utf8=is_utf8)
                 btrees.write_schema(source, btrees.placeholder_schema_rows(all_trees))
-                _check_btrees(source, trees, findings.unchecked)
+                _check_btrees(source, trees, unverified)
                 btrees.write_schema(source, btrees.placeholder_schema_rows(trees))
-                if source.pragma("encoding") == "UTF-8":
+                if is_utf8:
                     self._copy_cells(source, page_size)
                 else:
                     self._transcode(source, page_size, trees)
-                    findings = _Findings(stale_indexes=[row.name for row in _indexes(rows)])
             self._files.remove(UPLOAD_FILE)
             self._copy_header_fields(header)
             with self._connect(PREPARED_FILE) as target:
                 btrees.write_schema(target, btrees.schema_rows_with_new_root_pages(target, rows, trees))
                 with _within_limits(target):
-                    _rebuild_unchecked_indexes(target, rows, findings.unchecked)
-                    _rebuild_indexes(target, findings.stale_indexes)
+                    _rebuild_indexes(target, rebuilt, all_rows)
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
@@ -371,35 +360,65 @@ def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
                 raise _damaged(f"the shadow table {row.name}{suffix} is missing or altered")
 
 
-def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
-    """Run SQLite's integrity check on each table and its indexes. Raises StatementError."""
-    findings = _Findings()
-    version_dependent: dict[str, list[str]] = {}
-    for index in reindex.version_dependent_indexes(source):
-        version_dependent.setdefault(index.table, []).append(index.name)
+def _check_tables(source: Connection, trees: Sequence[BTree]) -> set[str]:
+    """Run SQLite's integrity check on each table and its indexes. Raises StatementError if the file is damaged.
+
+    Returns the tables, in lower case, whose indexes SQLite could not check, or that differ from their
+    indexes in a way that another function, collation or SQLite version can explain.
+    """
+    unverified = set()
+    version_dependent = {index.name for index in reindex.version_dependent_indexes(source)}
     for table in (tree.schema_row.name for tree in trees if tree.schema_row.kind == "table"):
         problems = table_problems(source, table)
-        if problems is None:
-            findings.unchecked.add(sqltext.fold_case(table))
-            continue
-        indexes = version_dependent.get(table, [])
-        for problem in problems:
-            is_stale = any(f"index {index} " in f"{problem} " for index in indexes)
-            if not is_stale and not problem.startswith(_VIOLATIONS):
+        mismatches = [problem for problem in problems or () if not problem.startswith(_VIOLATIONS)]
+        for problem in mismatches:
+            tree = next((tree for tree in trees if reindex.is_about(problem, tree.schema_row.name)), None)
+            if tree is None or not (tree.schema_row.name in version_dependent or _has_callees(source, tree)):
                 raise _damaged(problem)
-        if problems:
-            findings.stale_indexes += indexes
-        if len(problems) >= _MAX_PROBLEMS:
-            findings.unchecked.add(sqltext.fold_case(table))
-    return findings
+        if problems is None or mismatches or len(problems) >= reindex.MAX_PROBLEMS:
+            unverified.add(sqltext.fold_case(table))
+    return unverified
 
 
-def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str]) -> None:
+def _has_callees(source: Connection, tree: BTree) -> bool:
+    """Return whether the keys of a b-tree may depend on a function, or on a collation other than BINARY."""
+    if tree.schema_row.kind == "table":
+        return not all(order.upper().startswith('COLLATE "BINARY"') for order in tree.key_ordering)
+    try:
+        return bool(reindex.index_callees(source, tree.schema_row.name))
+    except apsw.SQLError:
+        return True  # the server lacks it
+
+
+def _indexes_to_rebuild(
+    source: Connection, trees: Sequence[BTree], unverified: set[str], *, is_utf8: bool
+) -> list[str]:
+    """Return the indexes that must be rebuilt, and whose entries no function of the file's program can have changed.
+
+    Raises StatementError for a UTF-16 file with any other index, because the encoding changes the sort order.
+    """
+    names = []
+    for tree in trees:
+        row = tree.schema_row
+        is_verified = sqltext.fold_case(row.table) not in unverified
+        if not is_verified and _has_callees(source, tree):
+            if not is_utf8:
+                reason = (
+                    f"it must be converted from UTF-16, but {row.kind} {row.name} needs a collation or function "
+                    "that the server lacks or may define differently"
+                )
+                raise restore_error(apsw.SQLITE_ERROR, reason, _REMOVE)
+        elif row.kind == "index" and not (is_verified and is_utf8):
+            names.append(row.name)
+    return names
+
+
+def _check_btrees(source: Connection, trees: Sequence[BTree], unverified: set[str]) -> None:
     """Check the b-tree structure of the whole uploaded file. Raises StatementError if damaged.
 
     The schema must declare each b-tree as a plain placeholder table (see ``btrees``). This also
     looks for records on which a query would fail with SQLITE_CORRUPT: SQLite's integrity check
-    misses empty records, and it could not check the indexes of the tables in ``unchecked``.
+    misses empty records, and it has not confirmed the indexes of the tables in ``unverified``.
     """
     # Structural problems are reported first. Any other is about the key of a placeholder.
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
@@ -410,7 +429,7 @@ def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str
         table = tables.get(sqltext.fold_case(tree.schema_row.table))
         if table is None:
             raise _damaged(f"{tree.schema_row.name} belongs to a table that does not exist")
-        must_scan = tree is table or sqltext.fold_case(table.schema_row.name) in unchecked
+        must_scan = tree is table or sqltext.fold_case(table.schema_row.name) in unverified
         if must_scan and btrees.has_bad_record(source, tree, table):
             raise _damaged(f"{tree.schema_row.kind} {tree.schema_row.name} has an invalid record")
 
@@ -424,37 +443,17 @@ def _converting() -> Iterator[None]:
         raise restore_error(apsw.SQLITE_ERROR, reason, _REMOVE) from error
 
 
-def _indexes(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
-    return [row for row in rows if row.kind == "index"]
+def _rebuild_indexes(target: Connection, names: Sequence[str], upload_schema: Sequence[SchemaRow]) -> None:
+    """Rebuild the SQL indexes ``names``, and record this SQLite version. Raises StatementError.
 
-
-def _rebuild_unchecked_indexes(target: Connection, rows: Sequence[SchemaRow], unchecked: set[str]) -> None:
-    """Rebuild the indexes that SQLite could not compare with their tables.
-
-    An index that needs an unknown collation or function stays as it is: no query can use it.
+    If the upload is the backup of a leader with another version, this also rebuilds what a new leader would.
     """
+    stamps = {row.name for row in upload_schema if row.name.startswith(reindex.VERSION_STAMP_PREFIX)}
+    mismatched = reindex.mismatched_indexes(target) if stamps - {reindex.version_stamp(target)} else ()
     with _converting():
-        for row in _indexes(rows):
-            if sqltext.fold_case(row.table) not in unchecked:
-                continue
-            try:
-                target.execute(f"REINDEX main.{quote_identifier(row.name)}")
-            except apsw.SQLError as error:
-                if not str(error).startswith(_MISSING_FEATURES):
-                    raise
-
-
-def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
-    """Rebuild the SQL indexes ``names``, and any others that are wrong for this SQLite version.
-
-    Raises StatementError if an index cannot be rebuilt.
-    """
-    with _converting():
-        for name in names:
+        for name in chain(names, (index.name for index, is_outdated in mismatched if is_outdated)):
             target.execute(f"REINDEX main.{quote_identifier(name)}")
-    for dropped in reindex.rebuild_stale_indexes(target):
-        reason = f"index {dropped.index_name} cannot be rebuilt ({dropped.reason})"
-        raise restore_error(apsw.SQLITE_ERROR, reason)
+    reindex.write_version_stamp(target)
 
 
 def _copy_rows(session: Connection, target: Connection, table: str) -> None:

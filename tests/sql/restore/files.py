@@ -117,6 +117,54 @@ UTF8_ONLY = (
     ("CREATE TABLE latin(a); INSERT INTO latin VALUES (CAST(x'e4f6fc' AS TEXT))", {}),
 )
 
+# Schemas of a table t(a, b), whose content depends on a built-in that the program has replaced.
+WITH_OWN_BUILT_INS = (
+    "CREATE TABLE t(a, b, c AS (upper(a)) STORED UNIQUE)",
+    "CREATE TABLE t(a, b, c AS (upper(a)) UNIQUE)",
+    "CREATE TABLE t(a, b, c AS (ifnull(a, b))); CREATE INDEX i ON t(c)",
+    "CREATE TABLE t(a, b); CREATE UNIQUE INDEX i ON t(upper(a)); CREATE INDEX plain ON t(b)",
+    "CREATE TABLE t(a TEXT, b); CREATE INDEX i ON t(upper(a))",
+    "CREATE TABLE t(a, b); CREATE INDEX i ON t(ifnull(a, b))",
+    "CREATE TABLE t(a, b); CREATE INDEX i ON t(round(b))",
+    "CREATE TABLE t(a, b); CREATE INDEX i ON t(b) WHERE a LIKE 'é%'",
+    "CREATE TABLE t(a COLLATE NOCASE, b); CREATE INDEX i ON t(b) WHERE a > 'f'",
+    "CREATE TABLE t(a COLLATE NOCASE UNIQUE, b); CREATE INDEX i ON t(twice(a))",
+    "CREATE TABLE t(a, b); CREATE INDEX i ON t((a || '') COLLATE RTRIM DESC)",
+    "CREATE TABLE t(a COLLATE NOCASE PRIMARY KEY, b) WITHOUT ROWID; CREATE INDEX i ON t(b > 0)",
+    "CREATE TABLE t(a, b, c AS (twice(a))); CREATE INDEX i ON t(upper(a))",
+)
+
+
+def _connect_with_own_built_ins(path: Path) -> sqlite3.Connection:
+    connection = connect(path)
+    for name, count, function in (
+        ("upper", 1, str.upper),
+        ("round", 1, round),
+        ("ifnull", 2, lambda _, second: second),
+        ("like", 2, lambda pattern, text: text.lower().startswith(pattern[:-1])),
+    ):
+        connection.create_function(name, count, function, deterministic=True)
+    for name in ("NOCASE", "RTRIM"):
+        connection.create_collation(name, lambda left, right: (left < right) - (left > right))
+    return connection
+
+
+def write_with_own_built_ins(path: Path, schema: str, rows: int = 150) -> bytes:
+    """Write a database with a schema of WITH_OWN_BUILT_INS to ``path`` and return its bytes."""
+    with closing(_connect_with_own_built_ins(path)) as connection:
+        connection.executescript(f"{schema}; BEGIN")
+        values = [(f"{'éÉzß'[number % 4]}{number}", number + 0.5) for number in range(rows)]
+        connection.executemany("INSERT INTO t(a, b) VALUES (?, ?)", values)
+        connection.execute("COMMIT")
+    return path.read_bytes()
+
+
+def seen_with_own_built_ins(path: Path) -> list[object]:
+    """Return the rows and indexes of such a file, after checking that they match under the program's functions."""
+    with closing(_connect_with_own_built_ins(path)) as connection:
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        return [*connection.execute("SELECT * FROM t NOT INDEXED"), *connection.execute("PRAGMA index_list(t)")]
+
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open a file with a collation and a function that servers do not have."""

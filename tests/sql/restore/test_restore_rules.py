@@ -16,11 +16,17 @@ from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.sql.restore import MAX_UPLOADS, UPLOAD_IDLE_TIMEOUT_S
 from dqlite_py.sqlite.user.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
 from dqlite_py.sqlite.user.statements import StatementError
+from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than
 from tests.kit.simulation.scratch import DIRECTORY, scratch_files
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query
-from tests.sql.restore.files import create_database_file
+from tests.sql.restore.files import (
+    WITH_OWN_BUILT_INS,
+    create_database_file,
+    seen_with_own_built_ins,
+    write_with_own_built_ins,
+)
 from tests.sql.restore.scenes import (
     LIMITS,
     Request,
@@ -305,7 +311,7 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
         ("CREATE TABLE _dqlite_notes(a)", "reserved prefix"),
         (
             "PRAGMA encoding='UTF-16'; CREATE TABLE t(a COLLATE backwards UNIQUE)",
-            "converted from UTF-16.*no such collation sequence: backwards",
+            "converted from UTF-16.*sqlite_autoindex_t_1",
         ),
     ],
 )
@@ -355,6 +361,37 @@ def test_an_index_that_another_sqlite_version_filled_differently_is_rebuilt(tmp_
         create_database_file(tmp_path / "file.db", script + EDIT.format("replace(sql, '''x', '''y')", "i"))
     )
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_the_backup_of_a_leader_with_an_older_sqlite_keeps_its_values_and_gets_correct_indexes(tmp_path: Path) -> None:
+    require_older_sqlite()
+    script = """CREATE TABLE t(a, b AS (a || '') STORED UNIQUE); CREATE INDEX i ON t(lower(a));
+        INSERT INTO t VALUES (0.1 + 0.2), (1.5); CREATE TABLE "_dqlite_sqlite_3.50.4"(empty)"""
+    run_on_older("import sys, apsw; apsw.Connection(sys.argv[1]).execute(sys.argv[2])", str(tmp_path / "db"), script)
+    connection = prepared((tmp_path / "db").read_bytes())
+    assert connection.execute("SELECT b FROM t ORDER BY rowid").fetchall() == [("0.3",), ("1.5",)]
+    assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+@pytest.mark.parametrize("stamp", ["", '; CREATE TABLE "_dqlite_sqlite_3.1.0"(empty)'], ids=["file", "backup"])
+@pytest.mark.parametrize("schema", WITH_OWN_BUILT_INS)
+def test_values_and_indexes_from_a_programs_own_built_ins_are_kept(schema: str, stamp: str, tmp_path: Path) -> None:
+    for rows in (6, 400):  # SQLite reports at most 100 problems
+        source, restored = tmp_path / f"source-{rows}.db", tmp_path / f"restored-{rows}.db"
+        content = write_with_own_built_ins(source, f"PRAGMA page_size=1024; {schema}{stamp}", rows)
+        restored.write_bytes(prepared(content).serialize("main"))
+        assert seen_with_own_built_ins(restored) == seen_with_own_built_ins(source)
+
+
+@pytest.mark.parametrize("schema", WITH_OWN_BUILT_INS)
+def test_a_utf16_file_is_refused_if_its_indexes_need_a_programs_own_built_ins(schema: str, tmp_path: Path) -> None:
+    content = write_with_own_built_ins(tmp_path / "source.db", f"PRAGMA encoding='UTF-16'; {schema}")
+    if "STORED" in schema:  # its index holds the stored values
+        (tmp_path / "restored.db").write_bytes(prepared(content).serialize("main"))
+        assert seen_with_own_built_ins(tmp_path / "restored.db") == seen_with_own_built_ins(tmp_path / "source.db")
+    else:
+        with pytest.raises(StatementError, match="UTF-16"):
+            prepared(content)
 
 
 def test_an_empty_file_is_an_empty_database() -> None:
