@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FUNCTION_MAX_LINES = 50
 BANNED_NAMES = {"utils", "util", "helpers", "helper", "manager", "common", "base", "misc"}
 NAMED_BY_OTHERS = {"dqlite_py/django/base.py"}  # where Django looks for a backend
-SELF_EVIDENT = {"cli", "config", "loop", "metrics", "pb", "system"}
+SELF_EVIDENT = {"cli", "config", "loop", "metrics", "pb", "sqltext", "system"}
 TEXT_SUFFIXES = {".py", ".pyi", ".md", ".toml", ".proto", ".txt", ".sh", ".json", ""}
 # Spelt in pieces so that this file does not find itself.
 MACHINE_PATHS = tuple("/" + name + "/" for name in ("work", "root", "home", "Users"))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from time import monotonic
 from typing import Any
 
-from dqlite_py.api.error_codes import Code, go_code_name, grpc_status_of
+from dqlite_py.api.error_codes import Code, go_code_name, grpc_error_of
 from dqlite_py.api.routes import CallContext, MethodKind, Route
 from dqlite_py.config import ObservabilityConfig
 from dqlite_py.errors import MalformedJson, ServerStopped
@@ -59,7 +59,7 @@ class CallInstrumentation:
     an increase.
     """
 
-    shutdown_error = GrpcError(*grpc_status_of(ServerStopped()))
+    shutdown_error = grpc_error_of(ServerStopped())
 
     def __init__(
         self,
@@ -143,10 +143,10 @@ class CallInstrumentation:
         """
         if isinstance(error, GrpcError):
             return error
-        code, message = grpc_status_of(error)
-        if code is Code.INTERNAL:
+        status = grpc_error_of(error)
+        if status.code is Code.INTERNAL:
             self.failed(path, error)
-        return GrpcError(code, message)
+        return status
 
     def in_flight_count(self, path: str) -> int:
         """Return the number of calls of a method that have started but not finished."""

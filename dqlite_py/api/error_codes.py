@@ -4,21 +4,21 @@ Clients compare the message as well as the code. A client takes UNAVAILABLE to m
 may or may not have taken effect. That code is therefore avoided for a request that certainly had no
 effect, except where etcd itself returns it.
 
-The SQL service sends the same statuses, because the drivers of 0.1.0 and 0.2.0 compare etcd's texts
-to decide whether to retry or to log in again. The driver and ``sql_http.error_messages`` translate
-them for SQL users.
+The SQL service sends the same statuses. Those on which a session acts also have a reason code, and
+the driver and ``sql_http.error_messages`` translate the texts for SQL users.
 """
 
 from __future__ import annotations
 
-from dqlite_py import errors
+from dqlite_py import errors, released_errors
 from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.sql import feed, idempotency
 from dqlite_py.sqlite.user.statements import StatementError
 from dqlite_py.webhooks.refusals import InvalidWebhook, WebhookNotFound
 
-__all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_status_of"]
+__all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_error_of", "grpc_status_of"]
 
 STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     # the outcome is unknown
@@ -51,7 +51,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.NotCapable: (Code.FAILED_PRECONDITION, "etcdserver: not capable"),
     errors.NotSupportedForLearner: (Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"),
     # user databases
-    errors.DatabaseNotFound: (Code.NOT_FOUND, "dqlite: no such database"),
+    errors.DatabaseNotFound: (Code.NOT_FOUND, released_errors.NO_DATABASE),
     errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database already exists"),
     errors.InvalidDatabaseName: (
         Code.INVALID_ARGUMENT,
@@ -65,14 +65,8 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.INVALID_ARGUMENT,
         "dqlite: the idempotency key lacks its VERSION: prefix, or was used for another request",
     ),
-    idempotency.KeyForgotten: (
-        Code.FAILED_PRECONDITION,
-        "dqlite: the idempotency key is too old to tell whether its request took effect",
-    ),
-    idempotency.ResponseEvicted: (
-        Code.FAILED_PRECONDITION,
-        "dqlite: the idempotency key is too old to return its response; a request has run under it",
-    ),
+    idempotency.KeyForgotten: (Code.FAILED_PRECONDITION, released_errors.KEY_FORGOTTEN),
+    idempotency.ResponseEvicted: (Code.FAILED_PRECONDITION, released_errors.RESPONSE_EVICTED),
     feed.NothingKept: (
         Code.FAILED_PRECONDITION,
         "dqlite: the change log of this database is off: enable it with PRAGMA change_log=ON",
@@ -180,20 +174,46 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
 
 INTERNAL_STATUS = (Code.INTERNAL, "internal error")
 
+REASON_BY_ERROR: dict[type, Reason.ValueType] = {
+    errors.OutcomeUnknown: Reason.TIMED_OUT,
+    errors.RequestTimeout: Reason.TIMED_OUT,
+    errors.PeerFailed: Reason.TIMED_OUT,
+    errors.ReadInterrupted: Reason.TIMED_OUT,
+    errors.ReadOvertaken: Reason.TIMED_OUT,
+    errors.NoLeader: Reason.NO_LEADER,
+    errors.PeerUnreachable: Reason.NO_LEADER,
+    errors.TooManyRequests: Reason.OVERLOADED,
+    errors.DatabaseNotFound: Reason.NO_DATABASE,
+    idempotency.KeyForgotten: Reason.KEY_FORGOTTEN,
+    idempotency.ResponseEvicted: Reason.RESPONSE_EVICTED,
+    refusals.AuthRefusal: Reason.PERMISSION_DENIED,
+    refusals.PermissionDenied: Reason.PERMISSION_DENIED,
+    refusals.AuthNotEnabled: Reason.AUTH_DISABLED,
+    refusals.WrongPassword: Reason.WRONG_PASSWORD,
+    refusals.InvalidAuthToken: Reason.LOGIN_EXPIRED,
+    refusals.AuthOldRevision: Reason.LOGIN_EXPIRED,
+}
 
-def grpc_status_of(error: BaseException) -> tuple[Code, str]:
-    """Return the gRPC code and message for an error that a handler raised.
 
-    The error's nearest base class in the table decides. An error with no entry is INTERNAL, and the
-    client gets no details. A ``GrpcError`` carries its own code and message.
+def grpc_error_of(error: BaseException) -> GrpcError:
+    """Return the gRPC status for an error that a handler raised.
+
+    The error's nearest base class in STATUS_BY_ERROR decides. An error with no entry is INTERNAL, and
+    the client gets no details. A ``GrpcError`` is its own status.
     """
     if isinstance(error, GrpcError):
-        return error.code, error.text
+        return error
     for cls in type(error).__mro__:
-        status = STATUS_BY_ERROR.get(cls)
-        if status is not None:
-            return status
-    return INTERNAL_STATUS
+        if cls in STATUS_BY_ERROR:
+            reason = REASON_BY_ERROR.get(cls)
+            return GrpcError(*STATUS_BY_ERROR[cls], Reason.Name(reason) if reason else "")
+    return GrpcError(*INTERNAL_STATUS)
+
+
+def grpc_status_of(error: BaseException) -> tuple[Code, str]:
+    """Return the code and the message of ``grpc_error_of``."""
+    status = grpc_error_of(error)
+    return status.code, status.text
 
 
 def go_code_name(code: Code) -> str:

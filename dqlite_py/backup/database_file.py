@@ -15,12 +15,11 @@ from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES, Authorizer
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
 from dqlite_py.sqlite.user.statements import SQLITE_ERROR, StatementError, StatementRunner
-from dqlite_py.sqltext import statement_pattern
+from dqlite_py.sqltext import Pragma, analyze
 
 T = TypeVar("T")
 
 MAX_DUMP_STATEMENT_BYTES: Final = 2 * MAX_VALUE_BYTES + (1 << 20)  # the largest row, in hexadecimal
-WRITABLE_SCHEMA_PRAGMA: Final = statement_pattern(r"pragma\s+writable_schema\s*=\s*(\w+)\s*;?")
 _PROGRESS_STEPS: Final = 20_000
 _TOO_EXPENSIVE: Final = "the operation exceeds the time or memory limit: download the database file instead"
 _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement
@@ -130,9 +129,15 @@ def apply_dump(
         raise _statement_error(error) from error
 
 
+def writable_schema_pragma(sql: str) -> Pragma | None:
+    """Return the pragma if ``sql`` sets ``writable_schema``, as dumps with virtual tables do."""
+    pragma = analyze(sql).pragma
+    return pragma if pragma is not None and pragma.name == "writable_schema" and pragma.value is not None else None
+
+
 def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], bool]) -> None:
-    if pragma := WRITABLE_SCHEMA_PRAGMA.fullmatch(sql):
-        connection.execute(f"PRAGMA writable_schema={pragma[1]}")
+    if (pragma := writable_schema_pragma(sql)) is not None:
+        connection.execute(f"PRAGMA writable_schema={pragma.is_on:d}")
         _load_schema(connection)
         return
     tokens_max = STATEMENT_SUPERVISOR.budget_bytes // _TOKEN_BYTES

@@ -396,7 +396,7 @@ class Connection(ConnectionProperties):
         return self._dump(filter)
 
     def _dump(self, pattern: str | None) -> Iterator[str]:
-        from dqlite_py.client import dump  # few programs need it, and it loads apsw
+        from dqlite_py.session import dump  # few programs need it, and it loads apsw
 
         with ExitStack() as stack:
             if self.in_transaction:

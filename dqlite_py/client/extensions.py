@@ -15,9 +15,9 @@ async def require_extension(session: DriverSession, path: str) -> None:
     try:
         ((version,),) = await (await outside_transaction.execute(sql, (), "local")).fetch()
     except exceptions.OperationalError as error:
-        if not str(error).startswith("no such function"):
+        if error.sqlite_errorname != "SQLITE_ERROR":
             raise
-        version = None  # the server has no extensions
+        version = None  # the function is unknown, so the server has no extensions
     if version is None:
         raise exceptions.NotSupportedError(
             f"load_extension() cannot load code into a server, and the server has no extension named {name}: "

@@ -422,7 +422,7 @@ class GrpcTransport:
                 raise
             text = connect_failure_prefix(self._address)
             if not self._diagnoses:
-                raise CallFailed("UNAVAILABLE", f"{text}{_plain_reason(error)}") from None
+                raise CallFailed("UNAVAILABLE", f"{text}{_plain_reason(error)}", was_not_sent=True) from None
             hung_up = isinstance(error, DISCONNECT_ERRORS) or str(error) == HUNG_UP_MESSAGE
             tls_mismatch = hung_up and await self._has_tls_mismatch()
             is_peer_port = hung_up and not tls_mismatch
@@ -437,7 +437,7 @@ class GrpcTransport:
             refuses = isinstance(error, ssl.SSLError | ValueError) and not hung_up
             refuses &= getattr(error, "reason", "") not in TRANSIENT_TLS_REASONS
             is_permanent = tls_mismatch or is_peer_port or no_grpc or refuses
-            raise CallFailed("UNAVAILABLE", text, is_permanent=is_permanent) from None
+            raise CallFailed("UNAVAILABLE", text, was_not_sent=True, is_permanent=is_permanent) from None
         return sock, exchange
 
     async def _has_tls_mismatch(self) -> bool:
@@ -481,7 +481,7 @@ def _check_status(exchange: GrpcClientConnection) -> None:
     try:
         exchange.raise_for_status()
     except GrpcError as refused:
-        raise CallFailed(refused.code.name, refused.text) from None
+        raise CallFailed.from_status(refused) from None
 
 
 async def _is_reusable(sock: ClientSocket, exchange: GrpcClientConnection) -> bool:

@@ -5,17 +5,14 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import exceptions, statements
+from dqlite_py.session import exceptions
 from dqlite_py.session.function_calls import report_callback_error
 from dqlite_py.session.values import encode_parameters_into
-
-_PLACEHOLDER: Final = re.compile(
-    rf"{sqltext.QUOTED_OR_COMMENT}|\w[\w$]*|(\?[0-9]{{0,9}}|[:@$][\w$\x80-\U0010ffff]+)", re.DOTALL
-)
+from dqlite_py.sqltext.parameters import UP_TO_VARIABLE, ParameterNumbering
 
 
 def implicit_begin_sql(isolation_level: object) -> str:
@@ -35,7 +32,7 @@ def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, pa
         runs = parameters.parameters
     elif parameters:
         runs = [sql_pb2.Parameters()]
-        encode_parameters_into(runs[0], parameters, statements.parameter_names(sql))
+        encode_parameters_into(runs[0], parameters, sqltext.analyze(sql).parameter_keys)
     for text in (_expand(sql, run) for run in runs) if runs else [sql]:
         is_too_long = len(text.encode(errors="replace")) > max_bytes
         if is_too_long:  # sqlite3's text
@@ -50,20 +47,18 @@ def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, pa
 
 def _expand(sql: str, run: sql_pb2.Parameters) -> str:
     """Replace the placeholders by literals. One without a value stays, and SQLite then refuses the statement."""
-    numbers: dict[str, int] = {}  # of the named placeholders
-    highest = 0
+    numbering = ParameterNumbering()
 
     def replace(match: re.Match[str]) -> str:
-        nonlocal highest
-        if (name := match[1]) is None:
+        before, name = match.groups()
+        if not name:
             return match[0]
-        number = int(name[1:] or highest + 1) if name[0] == "?" else numbers.setdefault(name, highest + 1)
-        highest = max(highest, number)
+        number = numbering.add(name)
         if name[1:] in run.named:
-            return _literal(run.named[name[1:]])
-        return _literal(run.positional[number - 1]) if 0 < number <= len(run.positional) else name
+            return f"{before}{_literal(run.named[name[1:]])}"
+        return f"{before}{_literal(run.positional[number - 1])}" if 0 < number <= len(run.positional) else match[0]
 
-    return _PLACEHOLDER.sub(replace, sql)
+    return UP_TO_VARIABLE.sub(replace, sql)
 
 
 def _literal(value: sql_pb2.Value) -> str:

@@ -15,12 +15,10 @@ from dqlite_py import sqltext
 from dqlite_py.embedded.thread import MemberThread
 from dqlite_py.embedded.transport import AsyncInProcessTransport, InProcessTransport
 from dqlite_py.errors import DqliteError
-from dqlite_py.session import statements
 from dqlite_py.session.exceptions import from_statement_error, generic_sqlite_error, interrupted_error
 from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.session import DriverSession, ParameterValues
-from dqlite_py.session.session_state import depends_on_connection_state
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.sql.values import decode_connection_state, encode_error
@@ -152,7 +150,7 @@ class InProcessSession(DriverSession):
                 return False
             if self.isolation_level == "SERIALIZABLE" and level == "linearizable":
                 return False  # the next transaction must know which version was read
-        return statements.is_read_only(sql) and not depends_on_connection_state(sql)
+        return sqltext.analyze(sql).is_query and not sqltext.analyze(sql).mentions_pragma
 
     def _try_read_barrier(self) -> bool:
         """Block until all acknowledged writes are visible on this member.
@@ -174,7 +172,7 @@ def _convert_parameters(convert: Callable[[Any], Any], sql: str, values: Paramet
     """Return the parameters that ``sql`` uses, each passed through ``convert``."""
     if not isinstance(values, dict):
         return [convert(value) for value in values]
-    names = statements.parameter_names(sql)
+    names = sqltext.analyze(sql).parameter_keys
     return {name: convert(values[name]) for name in names if name in values}
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.api.error_codes import grpc_status_of
+from dqlite_py.api.error_codes import grpc_error_of
 from dqlite_py.api.routes import CallContext, Route, as_message_list
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
 from dqlite_py.embedded.pending import PendingCall
@@ -113,8 +113,7 @@ async def _serve(route: Route, requests: Any, responses: asyncio.Queue[Any]) -> 
 
 
 def _failure(error: Exception) -> CallFailed:
-    code, text = grpc_status_of(error)
-    failure = CallFailed(code.name, text)
+    failure = CallFailed.from_status(grpc_error_of(error))
     failure.__cause__ = error
     return failure
 

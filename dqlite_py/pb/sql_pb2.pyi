@@ -24,6 +24,87 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _Reason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NO_REASON: _Reason.ValueType  # 0
+    """SQLite's result code, or the gRPC status code, says all that a client needs to know."""
+    LOCK_TIMEOUT: _Reason.ValueType  # 1
+    """For a StatementError:
+    This attempt waited for another writer until its busy timeout, and will never run.
+    """
+    INTERRUPTED_BY_CLIENT: _Reason.ValueType  # 2
+    """The Interrupt call has stopped the statement, not a limit of the server."""
+    TEMPORARY_LOST: _Reason.ValueType  # 3
+    """The leader no longer has the client's temporary objects."""
+    UNKNOWN_REQUEST: _Reason.ValueType  # 4
+    """The leader does not know this kind of request. The transaction stays open."""
+    FAILED_HALFWAY: _Reason.ValueType  # 5
+    """Execute has undone the whole request, but SQLite may have kept some changes of the failed
+    statement, as it does for OR FAIL. Transact keeps them.
+    """
+    NO_DATABASE: _Reason.ValueType  # 20
+    """For a gRPC status:"""
+    KEY_FORGOTTEN: _Reason.ValueType  # 21
+    """The idempotency key is too old for the server to know whether its request has run."""
+    RESPONSE_EVICTED: _Reason.ValueType  # 22
+    """The request has run under this idempotency key, but its response is no longer stored."""
+    NO_LEADER: _Reason.ValueType  # 23
+    """After these two, the request has not run."""
+    OVERLOADED: _Reason.ValueType  # 24
+    TIMED_OUT: _Reason.ValueType  # 25
+    """The request may or may not have run."""
+    MESSAGE_TOO_LARGE: _Reason.ValueType  # 26
+    PERMISSION_DENIED: _Reason.ValueType  # 27
+    AUTH_DISABLED: _Reason.ValueType  # 28
+    WRONG_PASSWORD: _Reason.ValueType  # 29
+    LOGIN_EXPIRED: _Reason.ValueType  # 30
+    """The auth token has expired, or predates a change of users or roles. Log in again."""
+
+class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
+    """Why a statement or a call failed, for the errors on which a client acts. The wording of messages may
+    change, but these codes do not. A gRPC status has the name of its reason in the trailer
+    `dqlite-reason`. Servers before 0.4.0 send no reason, and later ones may add further values.
+    """
+
+NO_REASON: Reason.ValueType  # 0
+"""SQLite's result code, or the gRPC status code, says all that a client needs to know."""
+LOCK_TIMEOUT: Reason.ValueType  # 1
+"""For a StatementError:
+This attempt waited for another writer until its busy timeout, and will never run.
+"""
+INTERRUPTED_BY_CLIENT: Reason.ValueType  # 2
+"""The Interrupt call has stopped the statement, not a limit of the server."""
+TEMPORARY_LOST: Reason.ValueType  # 3
+"""The leader no longer has the client's temporary objects."""
+UNKNOWN_REQUEST: Reason.ValueType  # 4
+"""The leader does not know this kind of request. The transaction stays open."""
+FAILED_HALFWAY: Reason.ValueType  # 5
+"""Execute has undone the whole request, but SQLite may have kept some changes of the failed
+statement, as it does for OR FAIL. Transact keeps them.
+"""
+NO_DATABASE: Reason.ValueType  # 20
+"""For a gRPC status:"""
+KEY_FORGOTTEN: Reason.ValueType  # 21
+"""The idempotency key is too old for the server to know whether its request has run."""
+RESPONSE_EVICTED: Reason.ValueType  # 22
+"""The request has run under this idempotency key, but its response is no longer stored."""
+NO_LEADER: Reason.ValueType  # 23
+"""After these two, the request has not run."""
+OVERLOADED: Reason.ValueType  # 24
+TIMED_OUT: Reason.ValueType  # 25
+"""The request may or may not have run."""
+MESSAGE_TOO_LARGE: Reason.ValueType  # 26
+PERMISSION_DENIED: Reason.ValueType  # 27
+AUTH_DISABLED: Reason.ValueType  # 28
+WRONG_PASSWORD: Reason.ValueType  # 29
+LOGIN_EXPIRED: Reason.ValueType  # 30
+"""The auth token has expired, or predates a change of users or roles. Log in again."""
+Global___Reason: _TypeAlias = Reason  # noqa: Y015
+
 class _Consistency:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -284,8 +365,8 @@ class Result(_message.Message):
     total_changes: _builtins.int
     """Like `rows_affected`, but including the rows that triggers and foreign keys changed."""
     changes: _builtins.int
-    """The rows changed by the last run alone, as by SQLite's `changes()`. Set only if this differs
-    from `rows_affected`.
+    """The result of SQLite's `changes()`, which counts the last run alone. Set only if the statement has
+    updated that counter, to a value other than `rows_affected`.
     """
     @_builtins.property
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
@@ -331,6 +412,8 @@ class StatementError(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     STATEMENT_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """SQLite's extended result code."""
     name: _builtins.str
@@ -340,6 +423,13 @@ class StatementError(_message.Message):
     """The zero-based position of the failed statement in the request."""
     offset: _builtins.int
     """The zero-based character offset of the error in the statement; -1 if SQLite reports none."""
+    reason: Global___Reason.ValueType
+    @_builtins.property
+    def counters(self) -> Global___Result:
+        """The counters after the statement, if it began to write before it failed. It has neither rows nor
+        `rows_affected`.
+        """
+
     def __init__(
         self,
         *,
@@ -348,10 +438,12 @@ class StatementError(_message.Message):
         message: _builtins.str = ...,
         statement: _builtins.int = ...,
         offset: _builtins.int = ...,
+        reason: Global___Reason.ValueType = ...,
+        counters: Global___Result | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "name", b"name", "offset", b"offset", "statement", b"statement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "counters", b"counters", "message", b"message", "name", b"name", "offset", b"offset", "reason", b"reason", "statement", b"statement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -369,6 +461,7 @@ class ExecuteRequest(_message.Message):
     CONNECTION_FIELD_NUMBER: _builtins.int
     READS_FIELD_NUMBER: _builtins.int
     EACH_FIELD_NUMBER: _builtins.int
+    CALLBACKS_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     idempotency_key: _builtins.str
     """Identifies this request. A retry with the same key takes effect once and gets the same
@@ -403,6 +496,13 @@ class ExecuteRequest(_message.Message):
         the same way if one of these tables has been written since it was read.
         """
 
+    @_builtins.property
+    def callbacks(self) -> Global___Callbacks:
+        """The client's functions, which this call cannot run. If a statement may need them, the request fails
+        with SQLITE_BUSY_SNAPSHOT and without effect, and the client must use Transact. With this field,
+        `expected_version` is ignored. Set that to 1, so that a leader before 0.4.0 always fails in that way.
+        """
+
     def __init__(
         self,
         *,
@@ -414,10 +514,11 @@ class ExecuteRequest(_message.Message):
         connection: Global___Connection | None = ...,
         reads: _abc.Iterable[Global___Read] | None = ...,
         each: _builtins.bool = ...,
+        callbacks: Global___Callbacks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "database", b"database", "each", b"each", "expected_version", b"expected_version", "idempotency_key", b"idempotency_key", "reads", b"reads", "statements", b"statements", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "database", b"database", "each", b"each", "expected_version", b"expected_version", "idempotency_key", b"idempotency_key", "reads", b"reads", "statements", b"statements", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -527,7 +628,9 @@ class QueryRequest(_message.Message):
 
     @_builtins.property
     def callbacks(self) -> Global___Callbacks:
-        """Only for Snapshot: the statement may call back into the client. See `FunctionCalls`."""
+        """The client's functions. With Snapshot, the statement may call them; see `FunctionCalls`. Read and
+        Query cannot run them; see `needs_no_callbacks`.
+        """
 
     @_builtins.property
     def function_result(self) -> Global___FunctionResult:
@@ -570,6 +673,7 @@ class QueryResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
+    NEEDS_NO_CALLBACKS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """In the first response only: the version of the database that was read."""
     packed_rows: _builtins.bytes
@@ -580,6 +684,10 @@ class QueryResponse(_message.Message):
     """
     done: _builtins.bool
     """Only for Snapshot: the previous response was the last of its query. No other field is set."""
+    needs_no_callbacks: _builtins.bool
+    """In the first response of Read or Query with `callbacks`: they cannot affect this statement. Without
+    this flag, the client must discard the response and use Snapshot, or Query if it has `unfinished`.
+    """
     @_builtins.property
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """In the first response only."""
@@ -615,10 +723,11 @@ class QueryResponse(_message.Message):
         more: _abc.Iterable[Global___QueryResponse] | None = ...,
         done: _builtins.bool = ...,
         function_calls: Global___FunctionCalls | None = ...,
+        needs_no_callbacks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "tables", b"tables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "more", b"more", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "more", b"more", "needs_no_callbacks", b"needs_no_callbacks", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1001,8 +1110,8 @@ class TransactRequest(_message.Message):
 
     @_typing.final
     class ExecuteWithCallbacks(_message.Message):
-        """Like `execute`, but the statement may call back into the client; see `FunctionCalls`. It needs the
-        permission to read. Send all later statements of the transaction in this form too.
+        """Like `execute`, but the statement may call back into the client; see `FunctionCalls`. A call needs
+        the permission to read. Send all later statements of the transaction in this form too.
         """
 
         DESCRIPTOR: _descriptor.Descriptor

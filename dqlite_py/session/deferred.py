@@ -18,7 +18,7 @@ from dqlite_py.session import exceptions, forks
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.function_calls import CallEvaluator
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.server_errors import describe_failure, too_large_error
 from dqlite_py.session.settings import Consistency
 from dqlite_py.session.spool import ResponseSpool
 from dqlite_py.session.transaction import (
@@ -235,8 +235,8 @@ class DeferredTransaction:
                 self.close()
                 if self._servers.interruptions != interruptions:
                     raise exceptions.interrupted_error() from None
-                if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
-                    raise refused from None
+                if failure.reason == sql_pb2.MESSAGE_TOO_LARGE:
+                    raise too_large_error(failure) from None
                 reason = describe_failure(failure)
         raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
 

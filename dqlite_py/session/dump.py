@@ -24,6 +24,7 @@ from dqlite_py.session.session import DriverSession
 from dqlite_py.session.session_state import SQLITE_TOOBIG
 from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier, token_texts
+from dqlite_py.sqltext.lexer import TOKEN
 
 Row = tuple[Any, ...]
 QueryFunction = Callable[[str, Row], Iterable[Row]]
@@ -200,7 +201,7 @@ def _add_semicolon(sql: str) -> str:
 
     The stored SQL of a view or an index may end in a comment, which would swallow the semicolon.
     """
-    *_, last = (token.group() for token in sqltext.TOKEN.finditer(sql))
+    *_, last = (token.group() for token in TOKEN.finditer(sql))
     if last.startswith("--"):
         return f"{sql}\n;"
     is_open_comment = last.startswith("/*") and not last[2:].endswith("*/")

@@ -9,20 +9,18 @@ been committed).
 
 from __future__ import annotations
 
-import re
 import sqlite3
-from typing import Any, Final
+from typing import Any, Final, Self
 
+from dqlite_py import released_errors
 from dqlite_py.pb import sql_pb2
+from dqlite_py.pb.sql_pb2 import Reason
 
 CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
 TOOBIG_CODE_AND_NAME = (18, "SQLITE_TOOBIG")
-_TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
-LOCKED_MESSAGE = "database is locked"  # SQLite's text, which programs match
 BUSY_CODE_AND_NAME = (5, "SQLITE_BUSY")
 SQLITE_BUSY_SNAPSHOT = 517
 INTERRUPT_CODE_AND_NAME = (9, "SQLITE_INTERRUPT")
-INTERRUPTED_MESSAGE = "interrupted"  # a server that stops a statement by itself appends the reason
 # The server has rolled the transaction back: it blocked other writers too long, or lost its leader.
 SQLITE_ABORT_ROLLBACK = 516
 
@@ -41,12 +39,18 @@ class Error(sqlite3.Error):
 
     sqlite_errorcode: int | None  # type: ignore[assignment]
     sqlite_errorname: str | None  # type: ignore[assignment]
+    reason_code: Reason.ValueType = Reason.NO_REASON  # a session acts on this, never on the message
 
     def __init__(self, message: str, code: int | None = None, name: str | None = None, offset: int = -1) -> None:
         super().__init__(message)
         self.sqlite_errorcode = code
         self.sqlite_errorname = name
         self.sqlite_offset = offset
+
+    def with_reason(self, reason: Reason.ValueType) -> Self:
+        """Set ``reason_code``, and return this error."""
+        self.reason_code = reason
+        return self
 
 
 class InterfaceError(Error, sqlite3.InterfaceError):
@@ -144,24 +148,17 @@ def require_encodable(text: str) -> None:
         raise UnencodableText(*error.args) from None
 
 
-def parse_request_too_large_error(text: str) -> DataError | None:
-    """Return a DataError if ``text`` is gRPC's message for an oversized request, else None."""
-    sizes = _TOO_LARGE.search(text)
-    if sizes is None:
-        return None
-    return DataError(
-        f"the statement and its parameters are too large ({sizes[1]} bytes; the limit is {sizes[2]}). "
-        "Write large values with blobopen(), or raise --max-request-bytes on the servers",
-        *TOOBIG_CODE_AND_NAME,
-    )
-
-
 def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
     kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
     if error.code in {SQLITE_BUSY_SNAPSHOT, SQLITE_ABORT_ROLLBACK}:
         kind = TransactionLost
-    return kind(error.message, error.code, error.name, error.offset)
+    return kind(error.message, error.code, error.name, error.offset).with_reason(reason_of(error))
+
+
+def reason_of(error: sql_pb2.StatementError) -> Reason.ValueType:
+    """Return the reason for a statement's error, from a server of any release."""
+    return error.reason or released_errors.reason_of_statement_error(error.code, error.message)
 
 
 CREATE_HINT: Final = "connect with create=true to create it"
@@ -173,12 +170,12 @@ STATUS_HINT: Final = ". Check the cluster with `dqlite-py status --cluster`"
 
 def no_such_database_error(name: str) -> OperationalError:
     """Return the exception for a database that does not exist."""
-    return OperationalError(f"no such database: {name!r}; {CREATE_HINT}")
+    return OperationalError(f"no such database: {name!r}; {CREATE_HINT}").with_reason(Reason.NO_DATABASE)
 
 
 def is_no_such_database(error: Error) -> bool:
     """Return whether ``error`` reports that the database does not exist."""
-    return str(error).startswith("no such database: ")
+    return error.reason_code == Reason.NO_DATABASE
 
 
 def is_permission_denied(error: Error) -> bool:
@@ -186,12 +183,12 @@ def is_permission_denied(error: Error) -> bool:
 
     The permission may be the one to make the request, or the one to read the rows that it returns.
     """
-    return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
+    return error.reason_code == Reason.PERMISSION_DENIED or error.sqlite_errorname == "SQLITE_AUTH"
 
 
 def is_locked(error: Error) -> bool:
     """Return whether ``error`` is the leader's refusal of a write that waited for another writer."""
-    return error.sqlite_errorcode == BUSY_CODE_AND_NAME[0] and str(error) == LOCKED_MESSAGE
+    return error.reason_code == Reason.LOCK_TIMEOUT
 
 
 def locked_error(waited_s: float) -> OperationalError:
@@ -225,7 +222,7 @@ def generic_sqlite_error(message: str) -> OperationalError:
 
 def interrupted_error() -> OperationalError:
     """Return the exception for a statement that ``Connection.interrupt`` has stopped."""
-    return OperationalError(INTERRUPTED_MESSAGE, *INTERRUPT_CODE_AND_NAME)
+    return OperationalError("interrupted", *INTERRUPT_CODE_AND_NAME).with_reason(Reason.INTERRUPTED_BY_CLIENT)
 
 
 def read_conflict_error() -> TransactionLost:

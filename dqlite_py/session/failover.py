@@ -15,9 +15,10 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.pb import rpc_pb2
+from dqlite_py.pb import rpc_pb2, sql_pb2
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session import exceptions, forks
-from dqlite_py.session.server_errors import describe_failure, describe_failures
+from dqlite_py.session.server_errors import describe_failure, describe_failures, too_large_error
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.transport import (
     AUTHENTICATE_RPC,
@@ -33,18 +34,12 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Attempt = Callable[[Transport, CallMetadata, float], Awaitable[T]]
+FindRefusal = Callable[[Any], sql_pb2.StatementError | None]
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
 CONNECT_WARNING_AFTER_S = 1.0
 # gRPC codes that may be caused by one server or the network, so that a retry can succeed.
 TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
-# etcd's error messages, which its own clients also compare as strings.
-NOT_EXECUTED_MESSAGES = {"etcdserver: no leader", "etcdserver: too many requests"}
-NO_QUORUM_MESSAGES = {"etcdserver: no leader", "etcdserver: request timed out"}
-NO_DATABASE_MESSAGE = "dqlite: no such database"
-AUTH_DISABLED_MESSAGE = "etcdserver: authentication is not enabled"
-WRONG_PASSWORD_MESSAGE = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
-STALE_TOKEN_MESSAGES = {"etcdserver: invalid auth token", "etcdserver: revision of auth store is old"}
 EARLIER_ATTEMPT_MESSAGE = "an earlier attempt got no response, and the retry was rejected"
 
 ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
@@ -56,21 +51,21 @@ ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
 }
 
 
-def _no_refusal(_response: object) -> str:
-    return ""
+def _no_refusal(_response: object) -> None:
+    """Return None, because the method's responses have no error."""
 
 
-def _require_accepted_retry(refusal: str) -> None:
+def _require_accepted_retry(refusal: sql_pb2.StatementError | None) -> None:
     """Raise if a server has refused the retry of a request whose earlier attempt may have run.
 
     A locked database raises CallFailed, because a further retry can still learn the outcome. Any
     other refusal raises OutcomeUnknown.
     """
-    reason = f"{EARLIER_ATTEMPT_MESSAGE} ({refusal})"
-    if refusal == exceptions.LOCKED_MESSAGE:
-        raise CallFailed("UNAVAILABLE", reason)
-    if refusal:
-        raise exceptions.outcome_unknown_error(reason)
+    if refusal is not None:
+        text = f"{EARLIER_ATTEMPT_MESSAGE} ({refusal.message})"
+        if exceptions.reason_of(refusal) == Reason.LOCK_TIMEOUT:
+            raise CallFailed("UNAVAILABLE", text)
+        raise exceptions.outcome_unknown_error(text)
 
 
 class Idempotency(Enum):
@@ -125,12 +120,12 @@ class FailoverClient:
         self._transports = {}
 
     async def call_unary(
-        self, method: RpcMethod, request: Message, idempotency: Idempotency, refusal: Callable[[Any], str] = _no_refusal
+        self, method: RpcMethod, request: Message, idempotency: Idempotency, refusal: FindRefusal = _no_refusal
     ) -> Any:
         """Send a unary request, with failover between servers, and return the response.
 
-        ``refusal`` is a function that inspects a response. It returns the reason if the server
-        rejected the request, and an empty string otherwise.
+        ``refusal`` is a function that inspects a response. It returns the error if the server
+        rejected the request, and None otherwise.
 
         Raises OutcomeUnknown if the request may have had an effect and no server responded in time.
         It is also raised if a retry was rejected while an earlier attempt may still succeed. Other
@@ -194,7 +189,7 @@ class FailoverClient:
         return response
 
     async def call_with_failover(
-        self, call: Attempt[T], idempotency: Idempotency, refusal: Callable[[T], str] = _no_refusal, database: str = ""
+        self, call: Attempt[T], idempotency: Idempotency, refusal: FindRefusal = _no_refusal, database: str = ""
     ) -> T:
         """Run ``call`` on one server after another, with backoff, until it succeeds or time runs
         out.
@@ -208,9 +203,7 @@ class FailoverClient:
         finally:
             self.call_started_s, self._is_connecting = None, False
 
-    async def _retry_loop(
-        self, call: Attempt[T], idempotency: Idempotency, refusal: Callable[[T], str], database: str
-    ) -> T:
+    async def _retry_loop(self, call: Attempt[T], idempotency: Idempotency, refusal: FindRefusal, database: str) -> T:
         before = self.interruptions
         started_s = time.monotonic()
         deadline_s = started_s + self._timeout_s
@@ -228,12 +221,11 @@ class FailoverClient:
                     _require_accepted_retry(refusal(response))
                 return response
             except CallFailed as failure:
-                if failure.detail in STALE_TOKEN_MESSAGES and self._login and not logged_in_again:
+                if failure.reason == Reason.LOGIN_EXPIRED and self._login and not logged_in_again:
                     logged_in_again, self._metadata = True, ()
                     continue
-                not_executed = failure.was_not_sent or failure.detail in NOT_EXECUTED_MESSAGES
-                is_transient = failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES
-                is_uncertain = (is_transient and not not_executed) or failure.code == "INTERNAL"
+                is_transient = failure.code in TRANSIENT_CODES or failure.was_not_executed
+                is_uncertain = (is_transient and not failure.was_not_executed) or failure.code == "INTERNAL"
                 may_have_run |= idempotency is not Idempotency.IDEMPOTENT and is_uncertain
                 interrupted = self.interruptions != before
                 is_unsafe = may_have_run and idempotency is Idempotency.NOT_IDEMPOTENT
@@ -292,7 +284,7 @@ class FailoverClient:
             response = await transport.call_unary(AUTHENTICATE_RPC, request, (), left_s)
             self._metadata = (("token", response.token),)
         except CallFailed as failure:
-            if failure.detail != AUTH_DISABLED_MESSAGE:
+            if failure.reason != Reason.AUTH_DISABLED:
                 raise
             self._login = None
 
@@ -305,19 +297,20 @@ def _to_driver_error(
     If the call has failed over, ``failures`` has the latest failure of each server, and the message
     names all of them: the last server's alone might hide the cause.
     """
-    reason = describe_failures(failures) if failures else describe_failure(failure)
+    text = describe_failures(failures) if failures else describe_failure(failure)
     if may_have_run:
         # A write that waits for the lock times out with the same status as one that lacks a quorum.
         timed_out = exceptions.TIMED_OUT_MESSAGE
-        reason = reason.replace(timed_out, f"{timed_out}, or another transaction may hold the write lock")
-        return exceptions.outcome_unknown_error(reason)
-    if failure.detail == NO_DATABASE_MESSAGE:
+        text = text.replace(timed_out, f"{timed_out}, or another transaction may hold the write lock")
+        return exceptions.outcome_unknown_error(text)
+    if failure.reason == Reason.NO_DATABASE:
         return exceptions.no_such_database_error(database)
-    if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
-        return refused
+    if failure.reason == Reason.MESSAGE_TOO_LARGE:
+        return too_large_error(failure)
     kind = ERROR_CLASS_BY_CODE.get(failure.code, exceptions.OperationalError)
-    if failure.detail == WRONG_PASSWORD_MESSAGE:
+    if failure.reason == Reason.WRONG_PASSWORD:
         kind = exceptions.OperationalError
-    if failures and any(one.detail in NO_QUORUM_MESSAGES for one in failures.values()):
-        reason += exceptions.STATUS_HINT
-    return kind(reason)
+    reasons = {one.reason for one in failures.values()} if failures else set()
+    if reasons & {Reason.NO_LEADER, Reason.TIMED_OUT}:
+        text += exceptions.STATUS_HINT
+    return kind(text).with_reason(Reason.TIMED_OUT if Reason.TIMED_OUT in reasons else failure.reason)

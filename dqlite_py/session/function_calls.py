@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from _sqlite3 import SQLITE_DENY, SQLITE_IGNORE, SQLITE_OK
+from _sqlite3 import SQLITE_DENY, SQLITE_ERROR, SQLITE_IGNORE, SQLITE_OK
 from _sqlite3 import Connection as SqliteConnection  # ``dqlite-py run`` replaces the one in sqlite3
 from _sqlite3 import Error as SqliteError
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +16,7 @@ from dqlite_py.session.values import INTEGER_MAX, INTEGER_MIN, decode_row
 Call = sql_pb2.FunctionCall
 
 MAX_RESULT_BYTES: Final = 1 << 20  # servers refuse requests above 1.5 MiB by default
-FAILED_MESSAGE: Final = "user-defined function raised exception"  # sqlite3's text, which servers also send
+FAILED_MESSAGE: Final = "user-defined function raised exception"  # sqlite3's text
 _METHOD_NAMES: Final = {Call.STEP: "step", Call.INVERSE: "inverse", Call.VALUE: "value", Call.FINALIZE: "finalize"}
 
 
@@ -97,7 +97,7 @@ class CallEvaluator:
 
     def raise_if_caused(self, error: exceptions.Error) -> None:
         """Raise the failure of a function, if ``error`` is the server's report of it."""
-        if self._error is not None and str(error) == FAILED_MESSAGE:
+        if self._error is not None and error.sqlite_errorcode == SQLITE_ERROR:
             raise self._take_error()
 
     def _take_error(self) -> Exception:

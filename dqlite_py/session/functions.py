@@ -24,13 +24,13 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.function_calls import CallEvaluator, Implementation, run_authorizer
 from dqlite_py.session.statements import parse_transaction_control_or_raise
+from dqlite_py.sqltext import unquote
 from dqlite_py.sqltext.callees import (
     BUILT_IN_COLLATIONS,
     IRREPLACEABLE,
     Callee,
     find_callees,
     lower_case_words,
-    unquote,
 )
 
 T = TypeVar("T")
@@ -205,7 +205,7 @@ class ConnectionFunctions:
             return hash(sql) in self._known_statements or await self._may_reach(
                 sql, await self._replaced_built_ins(sql)
             )
-        return sqltext.statement_verb(sql) != "PRAGMA" or sqltext.parse_pragma(sql)[0] != "change_log"
+        return (pragma := sqltext.analyze(sql).pragma) is None or pragma.name != "change_log"
 
     async def may_be_called_by_script(self, script: str) -> bool:
         """Return whether any statement of a script may need callbacks."""
@@ -244,7 +244,7 @@ class ConnectionFunctions:
 
     async def _replaced_built_ins(self, sql: str) -> dict[Callee, bool]:
         """Return the built-ins that must not run for a statement, and whether a schema may use each."""
-        verb = sqltext.statement_verb(sql)
+        verb = sqltext.analyze(sql).verb
         is_check = verb == "PRAGMA" and "_check" in sql.lower()
         if self.allows_built_ins or not self.registered or (verb in _VERBS_WITHOUT_EXPRESSIONS and not is_check):
             return {}
@@ -271,9 +271,9 @@ class ConnectionFunctions:
 
 def _emulated_operation(sql: str) -> tuple[int, str, str | None] | None:
     """Return the first arguments of the authorizer for transaction control or a pragma, else None."""
-    verb = sqltext.statement_verb(sql)
-    if verb == "PRAGMA":
-        return sqlite3.SQLITE_PRAGMA, *sqltext.parse_pragma(sql)
+    verb = sqltext.analyze(sql).verb
+    if (pragma := sqltext.analyze(sql).pragma) is not None:
+        return sqlite3.SQLITE_PRAGMA, pragma.name, pragma.value
     if verb in _SAVEPOINT_OPERATIONS:
         return sqlite3.SQLITE_SAVEPOINT, _SAVEPOINT_OPERATIONS[verb], parse_transaction_control_or_raise(sql).savepoint
     if verb in {"BEGIN", "COMMIT", "END", "ROLLBACK"}:

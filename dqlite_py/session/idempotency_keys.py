@@ -18,8 +18,6 @@ from dqlite_py.session.exceptions import Error, OperationalError, OutcomeUnknown
 # Servers refuse a key whose version is older than the records that they still have.
 MAX_VERSION_AGE_S = 20.0
 CLIENT_ID_LIFETIME_VERSIONS = 100_000  # 50,000 log entries, half the lifetime of a record
-KEY_TOO_OLD_MESSAGE = "the idempotency key is too old"
-_NO_RECORD = f"{KEY_TOO_OLD_MESSAGE} to tell"
 
 
 class IdempotencyKeyGenerator:
@@ -76,16 +74,6 @@ class IdempotencyKeyGenerator:
         database.
         """
         self._process_id, self._version_s = 0, float("-inf")
-
-
-def is_stale_key_error(error: Error) -> bool:
-    """Return whether a server refused the first attempt of a write because its idempotency key was
-    too old.
-
-    The write has not run, so it can be sent again with a new key.
-    """
-    is_refusal = error.sqlite_errorcode is None and not isinstance(error, OutcomeUnknown)
-    return is_refusal and _NO_RECORD in str(error)
 
 
 def earlier_write_in_flight_error(error: Error) -> OperationalError:

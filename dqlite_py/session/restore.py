@@ -16,8 +16,6 @@ from typing import Any, Final
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import (
-    NOT_EXECUTED_MESSAGES,
-    STALE_TOKEN_MESSAGES,
     TRANSIENT_CODES,
     FailoverClient,
     Idempotency,
@@ -128,7 +126,7 @@ async def upload_database(
             return await attempt.run()
         except CallFailed as failure:
             is_transient = (
-                failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES | STALE_TOKEN_MESSAGES
+                failure.code in TRANSIENT_CODES or failure.was_not_executed or failure.reason == sql_pb2.LOGIN_EXPIRED
             )
             reason = describe_failure(failure)
             if not (is_transient and attempts_left):
@@ -170,7 +168,7 @@ class _RestoreUpload:
                 return int((await _receive(stream)).version)
             except CallFailed as failure:
                 is_unsure = failure.code in {*TRANSIENT_CODES, "INTERNAL", "UNKNOWN"}
-                self.may_have_committed |= is_unsure and failure.detail not in NOT_EXECUTED_MESSAGES
+                self.may_have_committed |= is_unsure and not failure.was_not_executed
                 raise
         finally:
             stream.cancel()

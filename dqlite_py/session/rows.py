@@ -11,10 +11,7 @@ from dqlite_py.session.exceptions import OperationalError, from_statement_error,
 from dqlite_py.session.server_errors import describe_failure
 from dqlite_py.session.transport import CallFailed, CallInterrupted, CallStream
 from dqlite_py.session.values import decode_rows
-
-INSERT_VERBS = {"INSERT", "REPLACE"}
-DML_VERBS = INSERT_VERBS | {"UPDATE", "DELETE"}
-
+from dqlite_py.sqltext import DML_VERBS, INSERT_VERBS
 
 # PEP 249's description: the name of each column, and its declared type if it has one.
 Description = tuple[tuple[str, str | None, None, None, None, None, None], ...]

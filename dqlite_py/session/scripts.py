@@ -12,12 +12,11 @@ from itertools import groupby
 from typing import Any
 
 from dqlite_py import sqltext
-from dqlite_py.session import statements
-from dqlite_py.session.exceptions import INTERRUPTED_MESSAGE, Error, NullInScript, TransactionLost
-from dqlite_py.session.rows import DML_VERBS
+from dqlite_py.pb.sql_pb2 import Reason
+from dqlite_py.session.exceptions import Error, NullInScript, TransactionLost
 from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.session.temporary_tables import creates_temporary_object
-from dqlite_py.sqltext import inserts
+from dqlite_py.sqltext import DML_VERBS, inserts
 
 MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
 MAX_BATCH_STATEMENTS = 1000
@@ -71,7 +70,7 @@ class ScriptRunner:
         BEGIN, COMMIT, SAVEPOINT and some pragmas split the script into several transactions; see
         ``execute_script``.
         """
-        parts = [(verb, sql) for sql in sqltext.split_statements(script) if (verb := sqltext.statement_verb(sql))]
+        parts = [(verb, sql) for sql in sqltext.split_statements(script) if (verb := sqltext.analyze(sql).verb)]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
@@ -207,7 +206,7 @@ class ScriptRunner:
 
 def _sets_connection(part: tuple[str, str]) -> bool:
     verb, sql = part
-    return verb == "PRAGMA" and statements.is_read_only(sql)
+    return verb == "PRAGMA" and sqltext.analyze(sql).is_query
 
 
 def _is_statement_error(error: Error) -> bool:
@@ -216,4 +215,4 @@ def _is_statement_error(error: Error) -> bool:
     An interrupt, an aborted transaction and a network failure do not count.
     """
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
-    return is_sqlites and str(error) != INTERRUPTED_MESSAGE
+    return is_sqlites and error.reason_code != Reason.INTERRUPTED_BY_CLIENT

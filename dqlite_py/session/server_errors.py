@@ -6,6 +6,7 @@ of these texts identifies one type of error and never changes, because etcd's cl
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -49,6 +50,17 @@ def describe_failure(failure: CallFailed) -> str:
     return failure.detail.removeprefix(_OWN_PREFIX) or f"the request failed with gRPC status {failure.code}"
 
 
+def too_large_error(failure: CallFailed) -> exceptions.DataError:
+    """Return the error for a call that has failed with MESSAGE_TOO_LARGE."""
+    sizes = re.search(r"\((\d+) vs\. (\d+)\)", failure.detail)
+    detail = f"{sizes[1]} bytes; the limit is {sizes[2]}" if sizes else failure.detail
+    return exceptions.DataError(
+        f"the statement and its parameters are too large ({detail}). "
+        "Write large values with blobopen(), or raise --max-request-bytes on the servers",
+        *exceptions.TOOBIG_CODE_AND_NAME,
+    )
+
+
 def describe_failures(failures: Mapping[str, CallFailed]) -> str:
     """Describe the latest failure of each server, given by address, naming equal reasons once.
 
@@ -67,5 +79,5 @@ def describe_failures(failures: Mapping[str, CallFailed]) -> str:
 
 
 def connect_failure_prefix(address: str) -> str:
-    """Return the start of the message for an unreachable server. ``CallFailed`` matches its words."""
+    """Return the start of the message for an unreachable server."""
     return f"failed to connect to {address}: "

@@ -23,26 +23,24 @@ from dqlite_py.session.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.functions import ConnectionFunctions
 from dqlite_py.session.idempotency_keys import (
-    KEY_TOO_OLD_MESSAGE,
     IdempotencyKeyGenerator,
     earlier_write_in_flight_error,
-    is_stale_key_error,
 )
 from dqlite_py.session.query_cache import CachedQuery
 from dqlite_py.session.restore import upload_database
-from dqlite_py.session.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.session.rows import ResultSet, to_result_set
 from dqlite_py.session.session_state import (
     SQLITE_ERROR,
     SQLITE_TOOBIG,
     SessionState,
-    depends_on_connection_state,
     last_change_count,
 )
 from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
 from dqlite_py.session.temporary_tables import TemporaryTables
-from dqlite_py.session.transaction import TEMPORARY_LOST_MESSAGE, ClientTransaction, ReadSet, Request
+from dqlite_py.session.transaction import ClientTransaction, ReadSet, Request
 from dqlite_py.session.transport import EXECUTE_RPC, INTERRUPT_RPC, QUERY_RPC, READ_RPC
 from dqlite_py.session.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
+from dqlite_py.sqltext import DML_VERBS
 
 T = TypeVar("T")
 ParameterValues = Sequence[Any] | Mapping[str, Any]
@@ -157,7 +155,7 @@ class DriverSession:
 
     async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
-        if self._commit_failure is not None and sqltext.statement_verb(sql) not in {"COMMIT", "END"}:
+        if self._commit_failure is not None and sqltext.analyze(sql).verb not in {"COMMIT", "END"}:
             self._commit_failure = None
         needs_leader = False
         if self.temporary_tables.hold_id:
@@ -173,9 +171,9 @@ class DriverSession:
                 raise
         statement = _statement(sql)
         if type(values) is not tuple or values:
-            names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
+            names = () if type(values) in SEQUENCE_TYPES else sqltext.analyze(sql).parameter_keys
             encode_parameters_into(statement.parameters.add(), values, names)
-        verb = sqltext.statement_verb(sql)
+        verb = sqltext.analyze(sql).verb
         if verb in CONTROL_HANDLERS:
             await self._run_control(verb, sql)
             return ResultSet()
@@ -186,7 +184,7 @@ class DriverSession:
             if rows is not None:
                 self.trace(sql)
                 return rows
-        reads = statements.is_read_only(sql)
+        reads = sqltext.analyze(sql).is_query
         if reads and not needs_leader and self._reads_outside_transaction():
             self.trace(sql, statement)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
@@ -217,12 +215,12 @@ class DriverSession:
     async def _run_control(self, verb: str, sql: str) -> None:
         """Run BEGIN, COMMIT or ROLLBACK."""
         self._check_open()
-        statements.parse_transaction_control_or_raise(sql)
+        control = statements.parse_transaction_control_or_raise(sql)
         if verb == "BEGIN":
             self.require_usable()
             self.trace(sql)
             # Only the leader can check the reads that SERIALIZABLE has recorded before the BEGIN.
-            if self._reads_outside_transaction() and not (self._reads or statements.begin_takes_write_lock(sql)):
+            if self._reads_outside_transaction() and not (self._reads or control.takes_write_lock):
                 self._deferred = DeferredTransaction(self.servers, self.settings.database)
                 return
         await CONTROL_HANDLERS[verb](self)
@@ -289,8 +287,8 @@ class DriverSession:
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
         self.require_usable()
-        verb = sqltext.statement_verb(sql)
-        if verb in CONTROL_HANDLERS or verb in SAVEPOINT_VERBS or statements.is_read_only(sql):
+        verb = sqltext.analyze(sql).verb
+        if verb in CONTROL_HANDLERS or verb in SAVEPOINT_VERBS or sqltext.analyze(sql).is_query:
             raise exceptions.ProgrammingError("executemany() can only execute statements that write")
         self.session_state.require_writable()
         chunks = list(_chunk_parameters(sql, runs))
@@ -310,7 +308,7 @@ class DriverSession:
         """
         results = await self._commit_in_one_request([_statement(sql) for sql in texts])
         for sql, result in zip(texts, results, strict=True):
-            self.session_state.record_result(sqltext.statement_verb(sql), result)
+            self.session_state.record_result(sqltext.analyze(sql).verb, result)
 
     async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
         """Send statements to the open transaction in one request, and return how many of them the
@@ -337,11 +335,11 @@ class DriverSession:
         for sql in texts[: len(results) + len(failure)] if traces else ():
             self.trace(sql)
         for sql, result in zip(texts, results, strict=False):
-            self.session_state.record_result(sqltext.statement_verb(sql), result)
+            self.session_state.record_result(sqltext.analyze(sql).verb, result)
         if not failure:
             return len(results)
         if isinstance(failure[0], exceptions.IntegrityError):
-            self.session_state.record_constraint_failure(sqltext.statement_verb(texts[len(results)]))
+            self.session_state.record_constraint_failure(sqltext.analyze(texts[len(results)]).verb)
         self._forget_ended()
         raise failure.pop()
 
@@ -465,7 +463,7 @@ class DriverSession:
         try:
             transaction = await ClientTransaction.start(self.servers, begin, first, self.temporary_tables.copy)
         except exceptions.OperationalError as error:
-            if exceptions.TIMED_OUT_MESSAGE in str(error):  # the leader did not get the write lock in time
+            if error.reason_code == sql_pb2.TIMED_OUT:  # the leader did not get the write lock in time
                 raise exceptions.locked_error(time.monotonic() - started_s) from None
             raise
         if not begin.pipelined:  # a key must not contain a version that may be rolled back
@@ -486,7 +484,10 @@ class DriverSession:
             await self._commit_fence()
         except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
-            if not (isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
+            if not (
+                isinstance(error, exceptions.ProgrammingError)
+                or error.reason_code in {sql_pb2.KEY_FORGOTTEN, sql_pb2.RESPONSE_EVICTED}
+            ):
                 raise earlier_write_in_flight_error(error) from error
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
@@ -690,7 +691,7 @@ class DriverSession:
         if self.autocommit or verb in DML_VERBS:
             return not self.autocommit
         if self.isolation_level == "IMMEDIATE":
-            return self.ddl_begins_transaction or statements.is_read_only(sql)
+            return self.ddl_begins_transaction or sqltext.analyze(sql).is_query
         return self.isolation_level == "SERIALIZABLE"
 
     async def _in_transaction(self, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
@@ -718,7 +719,7 @@ class DriverSession:
                 total.last_insert_rowid = result.last_insert_rowid
                 total.changes = last_change_count(result)
         except exceptions.Error as error:
-            self.temporary_tables.are_lost |= TEMPORARY_LOST_MESSAGE in str(error)
+            self.temporary_tables.are_lost |= error.reason_code == sql_pb2.TEMPORARY_LOST
             self._forget_ended()
             raise
         return total
@@ -790,7 +791,10 @@ class DriverSession:
             )
             with self._keys.remember_key_if_outcome_unknown(key):
                 reply = await self.servers.call_unary(
-                    EXECUTE_RPC, request, Idempotency.KEYED, lambda reply: str(reply.error.message)
+                    EXECUTE_RPC,
+                    request,
+                    Idempotency.KEYED,
+                    lambda reply: reply.error if reply.HasField("error") else None,
                 )
             if reply.HasField("error"):
                 raise exceptions.from_statement_error(reply.error)
@@ -808,7 +812,7 @@ class DriverSession:
         try:
             results = [await self.await_aborting_on_interrupt(self._in_transaction([part])) for part in parts]
             is_restored = self._transaction is not None and self._transaction.has_restored_temporary
-            if is_restored or not all(statements.is_read_only(part.sql) for part in parts):
+            if is_restored or not all(sqltext.analyze(part.sql).is_query for part in parts):
                 await self.commit()
             return results
         finally:
@@ -829,7 +833,7 @@ class DriverSession:
         if (reply := await self._try_unary_query(request)) is not None:
             self._record_response(reply, level)
             sql = statement.sql
-            if len(sql) <= sqltext.MAX_CACHED_SQL_CHARS and not depends_on_connection_state(sql):
+            if len(sql) <= sqltext.MAX_CACHED_SQL_CHARS and not sqltext.analyze(sql).mentions_pragma:
                 if len(self._query_cache) == MAX_CACHED_QUERIES:
                     del self._query_cache[next(iter(self._query_cache))]
                 self._query_cache[sql] = CachedQuery(request)
@@ -846,7 +850,7 @@ class DriverSession:
 
         If that fails, evict it from the cache and run it as a new query.
         """
-        names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
+        names = () if type(values) in SEQUENCE_TYPES else sqltext.analyze(sql).parameter_keys
         request = cached.encode_request(values, names, level, self.session_state.counters)
         self.trace(sql, values)
         data = await self.servers.try_fast_path_read(READ_RPC, request)
@@ -949,7 +953,7 @@ class DriverSession:
             try:
                 return await write(await self._new_key())
             except exceptions.OperationalError as error:
-                if is_stale_key_error(error) and not has_renewed:
+                if error.reason_code == sql_pb2.KEY_FORGOTTEN and not has_renewed:
                     self._keys.renew_client_id()
                     has_renewed = True
                 elif not exceptions.is_locked(error) or time.monotonic() >= busy_deadline_s - BUSY_TOLERANCE_S:
@@ -1009,7 +1013,7 @@ def _statement(sql: str) -> sql_pb2.Statement:
 
 def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:
     """Yield copies of the statement, each with as many parameter sets as fit into a request."""
-    chunk, size_bytes, names = _statement(sql), 0, statements.parameter_names(sql)
+    chunk, size_bytes, names = _statement(sql), 0, sqltext.analyze(sql).parameter_keys
     for run in runs:
         parameters = chunk.parameters.add()
         encode_parameters_into(parameters, run, names)

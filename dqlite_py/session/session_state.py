@@ -8,14 +8,12 @@ pragmas therefore survive a failover, and setting one needs no server.
 from __future__ import annotations
 
 import math
-import re
 from typing import Any
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import OperationalError
-from dqlite_py.session.rows import DML_VERBS, INSERT_VERBS, ResultSet
-from dqlite_py.session.statements import require_single_statement
-from dqlite_py.sqltext import cache_by_sql, is_true_pragma_value, parse_pragma, token_texts
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.sqltext import DML_VERBS, INSERT_VERBS, analyze
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
 CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
@@ -26,19 +24,6 @@ MAX_LEADER_WAIT_MS = 5000  # a leader lets one attempt wait no longer for anothe
 SQLITE_ERROR = 1
 SQLITE_READONLY = 8
 SQLITE_TOOBIG = 18
-_PRAGMA_NUMBER = re.compile(r"[^=(]*[=(]['\"]?\+?(0x[0-9a-f]{1,20}|[0-9]{1,20})", re.IGNORECASE)
-_USES_STATE = re.compile(
-    rf"\bpragma(?:_(?:data_version|{'|'.join(CONNECTION_PRAGMAS)}))?\b|\blast_insert_rowid\b|changes\s*\(",
-    re.IGNORECASE,
-)
-
-
-@cache_by_sql
-def depends_on_connection_state(sql: str) -> bool:
-    """Return whether a statement's result may depend on connection state; True if in doubt."""
-    lowered = sql.lower()  # these searches are far faster than the regular expression
-    may_depend = "pragma" in lowered or "changes" in lowered or "last_insert_rowid" in lowered
-    return may_depend and _USES_STATE.search(sql) is not None
 
 
 def last_change_count(result: sql_pb2.Result) -> int:
@@ -65,22 +50,13 @@ class SessionState:
         self.busy_timeout_ms = timeout_ms
         self.state.busy_timeout_ms = math.ceil(timeout_ms / max(1, math.ceil(timeout_ms / MAX_LEADER_WAIT_MS)))
 
-    def _handle_busy_timeout(self, sql: str) -> ResultSet:
-        """Set or read PRAGMA busy_timeout. As in SQLite, a negative or malformed value means 0."""
-        require_single_statement(sql)
-        if parse_pragma(sql)[1] is not None:
-            number = _PRAGMA_NUMBER.match("".join(token_texts(sql)))
-            timeout_ms = int(number[1], 16 if "x" in number[1].lower() else 10) if number else 0
-            self._set_busy_timeout(timeout_ms if timeout_ms <= MAX_BUSY_TIMEOUT_MS else 0)
-        return ResultSet.from_local_rows((("timeout", None, None, None, None, None, None),), [(self.busy_timeout_ms,)])
-
     def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
         """Return the per-connection state (pragmas and change counters) to send with a query.
 
         The pragmas are included only if the query may depend on them. The counters (changes(),
         total_changes(), last_insert_rowid()) are always included, because a view may read them.
         """
-        return self.state if depends_on_connection_state(sql) else self.counters
+        return self.state if analyze(sql).mentions_pragma else self.counters
 
     def take_state_if_pragma_changed(self) -> sql_pb2.Connection | None:
         """Return the connection state if a pragma has changed it inside the open transaction, else
@@ -93,21 +69,24 @@ class SessionState:
 
     def handle_pragma(self, sql: str, *, in_transaction: bool) -> ResultSet | None:
         """Set or read a pragma that the client stores. Return None if a server must handle it."""
-        name, value = parse_pragma(sql)
-        if name == BUSY_TIMEOUT:
-            return self._handle_busy_timeout(sql)
-        if name != QUERY_ONLY and name not in CONNECTION_PRAGMAS:
+        pragma = analyze(sql).pragma
+        if pragma is None or pragma.schema not in {None, "main", "temp"}:
             return None
-        require_single_statement(sql)
-        if value is None:
-            if name == CONNECTION_PRAGMAS[0] and not self.state.HasField("foreign_keys"):
-                return None
-            enabled = self.query_only if name == QUERY_ONLY else getattr(self.state, name)
-            return ResultSet.from_local_rows(((name, None, None, None, None, None, None),), [(int(enabled),)])
+        name, is_set = pragma.name, pragma.value is not None
+        if name == BUSY_TIMEOUT:
+            if is_set:
+                self._set_busy_timeout(max(0, pragma.integer))
+            return _single_value("timeout", self.busy_timeout_ms)
         if name == QUERY_ONLY:
-            self.query_only = is_true_pragma_value(value)
-        elif name != CONNECTION_PRAGMAS[0] or not in_transaction:  # a no-op in a transaction
-            setattr(self.state, name, is_true_pragma_value(value))
+            self.query_only = pragma.is_on if is_set else self.query_only
+            return ResultSet() if is_set else _single_value(name, self.query_only)
+        if name not in CONNECTION_PRAGMAS:
+            return None
+        if not is_set:
+            is_known = name != "foreign_keys" or self.state.HasField("foreign_keys")
+            return _single_value(name, getattr(self.state, name)) if is_known else None
+        if name != "foreign_keys" or not in_transaction:  # a no-op in a transaction
+            setattr(self.state, name, pragma.is_on)
             self._changed = in_transaction
         return ResultSet()
 
@@ -157,3 +136,7 @@ class SessionState:
         self.counters = sql_pb2.Connection(
             last_insert_rowid=state.last_insert_rowid, changes=state.changes, total_changes=state.total_changes
         )
+
+
+def _single_value(column: str, value: int) -> ResultSet:
+    return ResultSet.from_local_rows(((column, None, None, None, None, None, None),), [(int(value),)])

@@ -20,9 +20,9 @@ from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions, forks
 from dqlite_py.session.failover import FailoverClient, Idempotency
-from dqlite_py.session.rows import DML_VERBS
 from dqlite_py.session.transaction import ClientTransaction
 from dqlite_py.session.transport import HOLD_TEMPORARY_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.sqltext import DML_VERBS
 
 KEEPALIVE_INTERVAL_S: Final = 5.0
 _WORD: Final = re.compile(r"\w+")
@@ -41,7 +41,7 @@ def _words(text: str) -> frozenset[str]:
 
 def creates_temporary_object(sql: str) -> bool:
     """Return whether ``sql`` is CREATE TEMP, or creates an object in the schema ``temp``."""
-    if sqltext.statement_verb(sql) != "CREATE":
+    if sqltext.analyze(sql).verb != "CREATE":
         return False
     tokens = [token.strip("\"'`[]").lower() for token in islice(sqltext.token_texts(sql), _MAX_TOKENS_BEFORE_NAME)]
     return tokens[1:2] in (["temp"], ["temporary"]) or ("temp", ".") in pairwise(tokens)
@@ -63,7 +63,7 @@ class _Objects(NamedTuple):
         """Return whether the statement may behave differently without these objects; True if in doubt."""
         if not self.names:
             return False
-        verb, words = sqltext.statement_verb(sql), _words(sql)
+        verb, words = sqltext.analyze(sql).verb, _words(sql)
         # ALTER TABLE rewrites views and triggers, and a pragma function takes a name as a parameter.
         return (
             verb == "ALTER"

@@ -11,11 +11,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from dqlite_py import released_errors
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.forks import CallOwnedByParent
-from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.server_errors import describe_failure, too_large_error
 from dqlite_py.session.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
 
@@ -26,10 +27,6 @@ MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
 _CALLBACK_STEP_BYTES = 256  # the result of a function counts as this many more bytes, but not as a request
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
-# The response of a leader before 0.3.0 to a batch or to callbacks. It leaves the transaction open. The
-# driver matches this text and never shows it.
-UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
-TEMPORARY_LOST_MESSAGE = "the temporary tables of this connection were lost"  # servers use the same words
 OLDER_SERVER_MESSAGE = "the server runs an older version, which does not support this request: upgrade it to 0.3.0"
 # A function that calls its argument with a new idempotency key.
 WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
@@ -260,13 +257,15 @@ class ClientTransaction:
         whether the transaction continues.
         """
         response = await self.receive_response()
-        if response.error.message == UNKNOWN_REQUEST_MESSAGE:
+        if _is_unknown_request(response):
             raise exceptions.generic_sqlite_error(OLDER_SERVER_MESSAGE)
         if response.HasField("error"):
             error = exceptions.from_statement_error(response.error)
             # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
             # transaction. That does not count as a loss.
-            foreseen = isinstance(error, exceptions.IntegrityError) or str(error) == exceptions.INTERRUPTED_MESSAGE
+            foreseen = (
+                isinstance(error, exceptions.IntegrityError) or error.reason_code == sql_pb2.INTERRUPTED_BY_CLIENT
+            )
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
             foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE_NUMBER + 1
             self.is_lost = not (self.is_open or foreseen)
@@ -293,9 +292,9 @@ class ClientTransaction:
         if request.uses_temporary and self._ignores_temporary:
             self.abort()
             raise exceptions.transaction_lost_error(
-                f"{TEMPORARY_LOST_MESSAGE}, because a server of an older version has become the leader. "
+                f"{released_errors.TEMPORARY_LOST}, because a server of an older version has become the leader. "
                 "Open a new connection"
-            )
+            ).with_reason(sql_pb2.TEMPORARY_LOST)
         if response.HasField("temporary_objects"):
             self.temporary_objects = response.temporary_objects
         self.has_written_temporary |= response.temporary_written
@@ -307,7 +306,7 @@ class ClientTransaction:
 
     def record(self, request: Request, response: Any) -> None:
         """Record a request with the response that a replay must get for it."""
-        if request.HasField("execute_with_callbacks") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
+        if request.HasField("execute_with_callbacks") and not _is_unknown_request(response):
             self.has_callbacks = True
         self.is_replayable = self.is_replayable and self._history.record(request, response)
 
@@ -447,8 +446,8 @@ class ClientTransaction:
         self.is_lost = True
         self.is_replayable &= not isinstance(failure, CallOwnedByParent)
         self.close()
-        if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
-            return refused  # a retry would fail in the same way
+        if failure.reason == sql_pb2.MESSAGE_TOO_LARGE:
+            return too_large_error(failure)  # a retry would fail in the same way
         return exceptions.transaction_lost_error(describe_failure(failure))
 
 
@@ -461,7 +460,7 @@ def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
     if not request.HasField("batch"):
         return [(request, response)]
     responses = [sql_pb2.TransactResponse(result=result, open=True) for result in response.results]
-    if response.HasField("error") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
+    if response.HasField("error") and not _is_unknown_request(response):
         responses.append(sql_pb2.TransactResponse(error=response.error, open=response.open))
     pairs = zip(request.batch.statements, responses, strict=False)
     exchanges = [
@@ -470,6 +469,11 @@ def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
     if exchanges:
         exchanges[0][0].connection.CopyFrom(request.connection)
     return exchanges
+
+
+def _is_unknown_request(response: Any) -> bool:
+    """Return whether a leader before 0.3.0 has refused a batch or callbacks, and left the transaction open."""
+    return response.HasField("error") and exceptions.reason_of(response.error) == sql_pb2.UNKNOWN_REQUEST
 
 
 def _matches(response: Any, sequence: int) -> bool:

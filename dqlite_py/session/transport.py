@@ -9,11 +9,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Coroutine, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from dqlite_py import released_errors
 from dqlite_py.pb import rpc_pb2, sql_pb2
+from dqlite_py.pb.sql_pb2 import Reason
+
+if TYPE_CHECKING:  # the first connection loads the network code
+    from dqlite_py.http.grpc.service import GrpcError
 
 T = TypeVar("T")
 CallMetadata = Sequence[tuple[str, str]]
@@ -55,21 +60,37 @@ STATEMENT_METHODS = frozenset((EXECUTE_RPC, READ_RPC))  # these calls get no dea
 class CallFailed(Exception):
     """A call has ended with a gRPC status other than OK.
 
-    ``code`` is the name of the status. ``was_not_sent`` means that no server has seen the call.
-    ``is_permanent`` means that a retry on this server would fail too, because the settings do not
-    match the server.
+    ``code`` is the name of the status, and ``reason`` its ``Reason``. ``was_not_sent`` means that no
+    server has seen the call. ``is_permanent`` means that a retry on this server would fail too, because
+    the settings do not match the server.
     """
 
-    def __init__(self, code: str, detail: str, *, is_permanent: bool = False) -> None:
+    def __init__(self, code: str, detail: str, *, was_not_sent: bool = False, is_permanent: bool = False) -> None:
         super().__init__(f"{code}: {detail}")
         self.code = code
         self.detail = detail
+        self.reason = released_errors.reason_of_status(code, detail)
+        self.was_not_sent = was_not_sent
         self.is_permanent = is_permanent
-        self.was_not_sent = code == "UNAVAILABLE" and "failed to connect" in detail
+
+    @classmethod
+    def from_status(cls, status: GrpcError) -> CallFailed:
+        """Return the failure for a status that a server has sent."""
+        failure = cls(status.code.name, status.text)
+        if status.reason in Reason.keys():  # noqa: SIM118 - not a mapping
+            failure.reason = Reason.Value(status.reason)
+        return failure
+
+    @property
+    def was_not_executed(self) -> bool:
+        """Whether the call certainly had no effect, although its code says that it may succeed later."""
+        return self.was_not_sent or self.reason in {Reason.NO_LEADER, Reason.OVERLOADED}
 
     def copy(self) -> CallFailed:
         """Return a copy without the traceback, which would keep the caller's frames alive if stored."""
-        return CallFailed(self.code, self.detail, is_permanent=self.is_permanent)
+        copied = CallFailed(self.code, self.detail)
+        vars(copied).update(vars(self))
+        return copied
 
 
 class CallInterrupted(CallFailed):

@@ -15,6 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.released_errors import FUNCTION_FAILED
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import SqlTimeLimits
 from dqlite_py.sql.machine import whole_request_error
@@ -35,7 +36,6 @@ from dqlite_py.system.time_slices import release_slice
 T = TypeVar("T")
 
 MAX_ARGUMENT_BYTES: Final = 4 << 20  # of one call
-FAILED_MESSAGE: Final = "user-defined function raised exception"  # sqlite3's text, which the driver matches
 UNEXPECTED_RESULT_ERROR: Final = whole_request_error(SQLITE_MISUSE, "no statement is waiting for a function's result")
 _MAX_UNSENT_CALLS: Final = 64
 _MAX_UNSENT_BYTES: Final = 64 << 10
@@ -145,7 +145,7 @@ class CallingStatement(Generic[T]):
         if self._has_failed:
             if method is Method.FINALIZE:
                 return None  # SQLite is only releasing the aggregate
-            raise CallFailed(FAILED_MESSAGE)
+            raise CallFailed(FUNCTION_FAILED)
         registration = self._registrations[function]
         # Check before encoding too, which takes several times as much memory.
         self._require_small(registration, sum(len(value) for value in arguments if isinstance(value, str | bytes)))
@@ -181,7 +181,7 @@ class CallingStatement(Generic[T]):
             self._loop.call_soon_threadsafe(self._on_calls, calls)
         result = self._wait_for_result(name)
         if result.failed:
-            raise CallFailed(FAILED_MESSAGE)
+            raise CallFailed(FUNCTION_FAILED)
         self._has_failed = False
         return result
 

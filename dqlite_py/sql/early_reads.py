@@ -15,18 +15,17 @@ from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
-from dqlite_py.sqltext import statement_pattern
+from dqlite_py.sqltext import analyze
 
 # Beyond these limits, waiting for the commit is cheaper than a second run.
 MAX_RESULT_BYTES: Final = 64 << 10
 MAX_CPU_S: Final = 0.002
 MAX_PAGES = 256
-_QUERY: Final = statement_pattern(r"(?:select|with|values)\b")
 
 
 def may_be_query(statement: pb.Statement) -> bool:
     """Return whether a statement begins like a query. One that writes fails on a snapshot."""
-    return _QUERY.match(statement.sql) is not None
+    return analyze(statement.sql).first_word in {"SELECT", "WITH", "VALUES"}
 
 
 def has_same_rows(

@@ -12,15 +12,11 @@ from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.authorizer import schema_hash
 from dqlite_py.sqlite.user.statements import StatementRunner
 from dqlite_py.sqlite.writers import schema_source
-from dqlite_py.sqltext import SPACES_AND_COMMENTS, statement_pattern
+from dqlite_py.sqltext import analyze
 
 # An upper bound for what one transaction adds to the idempotency records.
 _RECORDS_BYTES: Final = 4 << 20
-_DELETES: Final = statement_pattern(r"delete\b")
-_ADDS_NOTHING: Final = statement_pattern(
-    r"(?:drop|vacuum|savepoint|release|rollback"
-    rf"|pragma{SPACES_AND_COMMENTS}(?:main\.)?incremental_vacuum)\b"
-)
+_ADD_NOTHING: Final = frozenset(("DROP", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK"))
 _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM {}
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""
 
@@ -77,13 +73,15 @@ class SqlWriteIntent:
         if self.has_quota and self._statements is None:
             self._stored_bytes = idempotency.idempotency_table_bytes(session)
         self._statements = statements
-        deletes = not self._has_added and _DELETES.match(sql) is not None
+        analysis = analyze(sql)
+        deletes = not self._has_added and analysis.first_word == "DELETE"
         if deletes or self.has_quota:
             self._read_schema(session)
         if deletes:
             self._may_add = self._has_delete_trigger
         elif not self._has_added:
-            self._may_add = _ADDS_NOTHING.match(sql) is None
+            frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
+            self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING)
 
     def after_statement(self, *, writes: bool) -> None:
         """Record that the statement has succeeded. ``writes`` is false if it was a query."""

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.pb.sql_pb2 import Reason
+from dqlite_py.released_errors import INTERRUPTED
 from dqlite_py.sqlite.readers import is_read_cancelled
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, StatementError
@@ -136,5 +138,6 @@ class CpuDeadline:
         with "interrupted". Other errors are returned unchanged.
         """
         if self.stopped and error.code == SQLITE_INTERRUPT:
-            return StatementError(code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1)
+            error = StatementError(code=error.code, message=INTERRUPTED, statement=error.statement, offset=-1)
+            error.reason = Reason.INTERRUPTED_BY_CLIENT
         return error

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from dqlite_py import released_errors
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -233,7 +234,7 @@ class SqlMachine:
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
         if cpu_deadline.stopped:  # interrupted, abandoned or revoked while queued
-            raise whole_request_error(SQLITE_INTERRUPT, "interrupted")
+            raise whole_request_error(SQLITE_INTERRUPT, released_errors.INTERRUPTED, pb.Reason.INTERRUPTED_BY_CLIENT)
         cpu_deadline.start_lazily()
         statements = StatementRunner(
             session,
@@ -411,6 +412,8 @@ def enforce_quota(
         )
 
 
-def whole_request_error(code: int, message: str) -> StatementError:
+def whole_request_error(code: int, message: str, reason: pb.Reason.ValueType = pb.Reason.NO_REASON) -> StatementError:
     """Return an SQLite error for a request as a whole, without a position in any statement."""
-    return StatementError(code=code, message=message, statement=0, offset=-1)
+    error = StatementError(code=code, message=message, statement=0, offset=-1)
+    error.reason = reason
+    return error

@@ -161,9 +161,10 @@ class SqlService:
         except errors.RequestTooLarge:
             refused = whole_request_error(SQLITE_TOOBIG, TRANSACTION_TOO_LARGE_MESSAGE)
             return pb.ExecuteResponse(error=values.encode_error(refused))
-        index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
-        await wait_for_own_write(self._replica, index, self._timeout_s)
-        return pb.ExecuteResponse.FromString(reply[APPLIED_INDEX_BYTES:])
+        response = pb.ExecuteResponse.FromString(reply[APPLIED_INDEX_BYTES:])
+        if not response.HasField("error"):
+            await wait_for_own_write(self._replica, int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big"), self._timeout_s)
+        return response
 
     async def _change_keyspace(self, statements: Sequence[pb.Statement], caller: Caller | None) -> pb.ExecuteResponse:
         if len(statements) != 1:
@@ -176,7 +177,10 @@ class SqlService:
         request = pb.ExecuteRequest.FromString(data)
         caller = unpack_caller(caller)
         with self.admission.admit(caller, request.database, len(data)):
-            response = await self._execute_as_leader(request, caller, len(data))
+            try:
+                response = await self._execute_as_leader(request, caller, len(data))
+            except StatementError as error:  # as an exception, it would lose its reason
+                response = pb.ExecuteResponse(error=values.encode_error(error))
         return encode_write_reply(self._replica, response)
 
     async def _execute_as_leader(

@@ -14,6 +14,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
+from dqlite_py import released_errors
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import DqliteError
 from dqlite_py.loop.tenants import Tenant
@@ -38,7 +39,7 @@ _CHARGE_STEP_BYTES: Final = 64 << 10  # so that a small change of a size needs n
 _RELEASE_TIMEOUT_S: Final = 1.0
 _OBJECTS: Final = "SELECT type, CAST(name AS BLOB) FROM temp.sqlite_schema"
 _LOST: Final = (
-    "the temporary tables of this connection were lost in a failover or a disconnection, and this "
+    f"{released_errors.TEMPORARY_LOST} in a failover or a disconnection, and this "
     "statement may depend on them. Open a new connection, and create them again"
 )
 _OVER_QUOTA: Final = (
@@ -220,7 +221,7 @@ class TransactionTemporaries:
     def require_database(self) -> None:
         """(on the writer thread) Allow temporary objects. Raises StatementError if the client's are lost."""
         if self.are_lost:
-            raise whole_request_error(SQLITE_ABORT, _LOST)
+            raise whole_request_error(SQLITE_ABORT, _LOST, pb.Reason.TEMPORARY_LOST)
         if self._database is None:
             empty = pb.TemporaryCopy()
             self._database = TemporaryDatabase(self._transaction, self._tenant, self._tables.admission, empty)

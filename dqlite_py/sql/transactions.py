@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 
 import msgpack
 
+from dqlite_py import released_errors
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import PermissionRevocationMonitor
 from dqlite_py.errors import NotLeader, RequestTooLarge, TransactionEnded
@@ -553,8 +554,7 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
-        # Released drivers and members compare this text to detect an unsupported kind of request.
-        raise whole_request_error(SQLITE_MISUSE, "a transaction begins once, and a request says what it wants")
+        raise whole_request_error(SQLITE_MISUSE, released_errors.UNKNOWN_REQUEST, pb.Reason.UNKNOWN_REQUEST)
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
     except StatementError:

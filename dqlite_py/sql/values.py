@@ -11,6 +11,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
+    SQLITE_BUSY,
     ExecutionResult,
     Parameters,
     Row,
@@ -163,5 +164,12 @@ def encode_result(result: ExecutionResult, *, packs_rows: bool = False) -> pb.Re
 def encode_error(error: StatementError) -> pb.StatementError:
     """Encode the error of a statement as a message."""
     return pb.StatementError(
-        code=error.code, name=error.name, message=error.message, statement=error.statement, offset=error.offset
+        code=error.code,
+        name=error.name,
+        message=error.message,
+        statement=error.statement,
+        offset=error.offset,
+        # The wait for the write lock is the only source of this code, which may come from another member.
+        reason=pb.Reason.LOCK_TIMEOUT if error.code == SQLITE_BUSY else error.reason,
+        counters=None if error.counters is None else encode_result(error.counters),
     )

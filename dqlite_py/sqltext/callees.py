@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from dqlite_py import sqltext
+from dqlite_py.sqltext.lexer import fold_case, token_texts, unquote
 
 # SQLite calls a function for each of these operators and keywords, without parentheses.
 _IMPLICIT_CALLS: Final = frozenset(
@@ -31,18 +31,12 @@ IRREPLACEABLE: Final = frozenset(
 def lower_case_words(sql: str) -> list[str]:
     """Return the tokens of ``sql`` in lower case, with ``->`` and ``->>`` as single tokens."""
     words: list[str] = []
-    for word in sqltext.token_texts(sqltext.fold_case(sql)):
+    for word in token_texts(fold_case(sql)):
         if word == ">" and words and words[-1] in {"-", "->"}:
             words[-1] += word
         else:
             words.append(word)
     return words
-
-
-def unquote(word: str) -> str:
-    """Return the name that a token stands for."""
-    quote = word[0]
-    return word[1:-1].replace(quote * 2, quote) if quote in "\"'`[" else word
 
 
 def find_callees(words: list[str]) -> Iterator[Callee]:

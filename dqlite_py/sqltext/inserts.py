@@ -10,13 +10,13 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dqlite_py import sqltext
+from dqlite_py.sqltext.lexer import SPACE_OR_COMMENT
 
 MAX_MERGED_CHARS: Final = 64 << 10
 
 # An INSERT whose rows have the same effect in one statement with others. Values that read a table
 # or the connection's counters do not qualify, because each must see the rows before it.
-_BLANK: Final = sqltext.SPACE_OR_COMMENT
+_BLANK: Final = SPACE_OR_COMMENT
 _QUOTED: Final = r"""(?>"(?>[^"]++|"")*+"|`(?>[^`]++|``)*+`|\[[^\]]*+\])"""
 _STRING: Final = r"'(?>[^']++|'')*+'"
 _NAME: Final = rf"(?>{_QUOTED}|{_STRING}|\w++)"

@@ -14,7 +14,7 @@ import pytest
 from dqlite_py import sqltext
 from dqlite_py.cli.shell.batches import batch_writes
 from dqlite_py.cli.shell.splitter import split_input
-from dqlite_py.sqltext import inserts
+from dqlite_py.sqltext import inserts, splitting
 from harness.processes import eventually
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql
@@ -149,7 +149,7 @@ def test_each_character_is_scanned_a_few_times(form: str, monkeypatch: pytest.Mo
             return match
 
     for name in ("BEFORE_SEMICOLON", "_THROUGH_SEMICOLON"):
-        monkeypatch.setattr(sqltext, name, Counting(getattr(sqltext, name)))
+        monkeypatch.setattr(splitting, name, Counting(getattr(splitting, name)))
     lines = FORMS[form](3000)
     assert len(list(batch_writes(split_input(lines)))) <= 4, "few round trips"
     assert 0 < scanned <= 2 * sum(map(len, lines))

@@ -15,7 +15,6 @@ import pytest
 import dqlite_py
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import statements
 from tests.kit.fakes import sql as fake_sql
 from tests.kit.fakes.sql import FakeSql
 from tests.kit.fakes.sql_database import FakeDatabase
@@ -159,9 +158,9 @@ def calls_of(function: Callable[[], Any]) -> int:
 def test_a_long_statement_is_classified_without_a_step_per_token() -> None:
     rows = ",".join(f"(:p{row}, ':no)', \"@no(\" /* $no) */, a$no)" for row in range(5000))
     sql = f"WITH v(a) AS (VALUES {rows}) INSERT INTO t SELECT * FROM v"
-    assert sqltext.statement_verb(sql) == "INSERT"
-    assert statements.parameter_names(sql) == tuple(f"p{row}" for row in range(5000))
-    assert calls_of(lambda: (sqltext.statement_verb(sql), statements.parameter_names(sql))) < 500
+    assert sqltext.analyze(sql).verb == "INSERT"
+    assert sqltext.analyze(sql).parameter_keys == tuple(f"p{row}" for row in range(5000))
+    assert calls_of(lambda: (sqltext.analyze(sql).verb, sqltext.analyze(sql).parameter_keys)) < 500
 
 
 def test_a_wide_row_becomes_a_dict_in_linear_time(connection: Any) -> None:

@@ -79,9 +79,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="retry-is-sent-under-a-new-key",
-        within="is_stale_key_error",
-        old="not isinstance(error, OutcomeUnknown)",
-        new="True",
+        within="_to_driver_error",
+        old="return exceptions.outcome_unknown_error(text)",
+        new="return exceptions.outcome_unknown_error(text).with_reason(failure.reason)",
         slip="a refused key seems to mean that nothing has happened",
         breaks="a request takes effect once under its key",
         chosen_from="code",

@@ -39,6 +39,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "py.typed": "test_public_package.py",
     "raft": "raft simulation",
     "redirection": "redirection",
+    "released_errors.py": "session",
     "replica": "replica simulation",
     "requirements": "install",
     "seams.py": "journal system",

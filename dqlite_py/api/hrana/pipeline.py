@@ -13,14 +13,14 @@ from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
-from dqlite_py.api.hrana.requests import CONTROL_VERBS, Condition, Request, Sql, Statement, Step
+from dqlite_py.api.hrana.requests import Condition, Request, Sql, Statement, Step
 from dqlite_py.api.hrana.session import HranaSession, control_verb
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.loop.executor import BoundedExecutor
-from dqlite_py.session import exceptions, statements
+from dqlite_py.session import exceptions
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, READ_VERBS, split_statements
+from dqlite_py.sqltext import CONTROL_VERBS, MAX_CACHED_SQL_CHARS, READ_VERBS, analyze, split_statements
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
 VALUES_PER_TIME_SLICE: Final = 2000
@@ -310,9 +310,8 @@ async def _run_other(session: HranaSession, request: Request, output: Output, ex
             sql = session.resolve(request.sql or request.sql_id)
             await output.pause(VALUES_PER_TIME_SLICE)
             columns = _encode_columns(await session.describe(sql))
-            is_read_only = statements.is_read_only(sql.text) or (
-                sql.verb in CONTROL_VERBS and not statements.begin_takes_write_lock(sql.text)
-            )
+            analysis = analyze(sql.text)
+            is_read_only = analysis.is_query or (analysis.control is not None and not analysis.control.takes_write_lock)
             fields = {
                 "params": [{"name": name} for name in sql.parameters],
                 "is_explain": sql.verb == "EXPLAIN",

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.sqlite.user.parameters import parameter_names
 from dqlite_py.sqlite.user.statements import Value
 
 T = TypeVar("T")
@@ -22,7 +21,6 @@ T = TypeVar("T")
 MAX_CONDITION_DEPTH: Final = 32
 MAX_CONDITION_TERMS: Final = 1000
 MAX_ANALYSIS_CPU_S: Final = 0.05
-CONTROL_VERBS: Final = frozenset(("BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"))
 _INTEGER: Final = re.compile(r"[-+]?[0-9]{1,19}")
 _TYPE_NAMES: Final = {dict: "an object", list: "an array", str: "a string", int: "an integer", bool: "a boolean"}
 
@@ -34,30 +32,23 @@ class Sql:
     """
 
     def __init__(self, text: str) -> None:
-        self.text = text
-        # Only for a long text. A list would be large even for one parameter, such as ?32766.
-        self.parameter_names_by_index: dict[int, str] = {}
-        self._parameter_count: int | None = None
+        self.text, self.analysis, self.is_too_complex = text, sqltext.analyze(text), False
         if len(text) <= sqltext.MAX_CACHED_SQL_CHARS:
-            self.verb, self.is_too_complex = sqltext.statement_verb(text), False
+            self.verb = self.analysis.verb
             return
-        # The driver would repeat a slow search on the event loop, and tokenize pragmas there.
+        # The session would repeat a slow search on the event loop, and tokenize pragmas there.
         for _ in range(2):  # a garbage collection may have slowed the first attempt
             started_s = time.thread_time()
-            self.verb = sqltext.statement_verb(text)
+            self.verb = sqltext.analyze(text).verb
             if not (is_slow := time.thread_time() - started_s > MAX_ANALYSIS_CPU_S):
                 break
-        self.is_too_complex = is_slow or self.verb in CONTROL_VERBS or self.verb == "PRAGMA"
-        names = parameter_names(text)
-        self.parameter_names_by_index = {index: name for index, name in enumerate(names) if name is not None}
-        self._parameter_count = len(names)
+        self.is_too_complex = is_slow or self.verb in sqltext.CONTROL_VERBS or self.verb == "PRAGMA"
+        _ = self.analysis.parameters  # computed on first use
 
     @property
     def parameters(self) -> list[str | None]:
         """The name of each parameter with its prefix, or None if it has none."""
-        if self._parameter_count is None:
-            return parameter_names(self.text)
-        return list(map(self.parameter_names_by_index.get, range(self._parameter_count)))
+        return self.analysis.parameters.in_order()
 
 
 class Statement(NamedTuple):

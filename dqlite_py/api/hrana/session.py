@@ -8,14 +8,14 @@ from typing import Final
 
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
-from dqlite_py.api.hrana.requests import CONTROL_VERBS, Sql, Statement
+from dqlite_py.api.hrana.requests import Sql, Statement
 from dqlite_py.api.hrana.transport import LARGE_MESSAGE_BYTES, RouteTransport
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import admin, exceptions, statements
 from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
-from dqlite_py.session.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.session.rows import ResultSet, to_result_set
 from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
 from dqlite_py.session.settings import Settings
@@ -23,7 +23,7 @@ from dqlite_py.session.transaction import MAX_REPLAY_BYTES
 from dqlite_py.session.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sqlite.user.columns import DESCRIBE_PREFIX
-from dqlite_py.sqltext.transaction_control import parse_transaction_control
+from dqlite_py.sqltext import DML_VERBS
 
 # How long a statement waits for a leader or for another writer. It exceeds the default of
 # --sql-idle-timeout, so that a writer outlasts an abandoned transaction.
@@ -39,7 +39,9 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
     "Roll back and retry"
 )
 _UNSENT_RESULTS_REASON: Final = "other clients have not yet read their large results"
-_BEGIN_READONLY: Final = sqltext.statement_pattern(r"begin\s+(?:transaction\s+)?readonly(?:\s+transaction)?[\s;]*\Z")
+_BEGIN_READONLY: Final = frozenset(
+    (("begin", "readonly"), ("begin", "transaction", "readonly"), ("begin", "readonly", "transaction"))
+)
 _ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
 _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER", "DROP"}
 _VALUE_TYPES: Final[tuple[type, ...]] = (int, float, str, bytes, type(None))
@@ -147,7 +149,7 @@ class HranaSession(DriverSession):
         self._charged_bytes = self.transport.transaction_bytes = 0
 
     async def _begin_statement(self, sql: Sql) -> ResultSet:
-        is_read_only = _BEGIN_READONLY.match(sql.text) is not None
+        is_read_only = sqltext.analyze(sql.text).words in _BEGIN_READONLY
         result = await self._execute_creating_default("BEGIN" if is_read_only else sql.text, [])
         self.session_state.is_read_only = is_read_only
         if self._deferred is not None:
@@ -172,7 +174,7 @@ class HranaSession(DriverSession):
     async def _execute_creating_default(self, sql: str, values: Sequence[object]) -> ResultSet:
         """Run a statement, and create the default database if it is missing."""
         previous, self._snapshot_result = self._snapshot_result, None
-        if previous is not None and self._deferred is not None and statements.is_read_only(sql):
+        if previous is not None and self._deferred is not None and sqltext.analyze(sql).is_query:
             # The driver would buffer all rows that a cursor has not fetched yet.
             previous.abort_stream("a later query of the transaction has closed this cursor: read it to its end first")
         try:
@@ -186,18 +188,17 @@ class HranaSession(DriverSession):
                 raise error from refused
             result = await self.execute(sql, values)
         if self._deferred is not None:
-            self._snapshot_result = result if statements.is_read_only(sql) else previous
+            self._snapshot_result = result if sqltext.analyze(sql).is_query else previous
         return result
 
     async def describe(self, sql: Sql) -> Sequence[tuple[str | None, ...]]:
         """Return the name and declared type of each result column, without running the statement."""
         _require_statement(sql)
-        if sql.verb in CONTROL_VERBS or (sql.verb == "PRAGMA" and not statements.is_read_only(sql.text)):
+        if sql.verb in sqltext.CONTROL_VERBS or (sql.verb == "PRAGMA" and not sqltext.analyze(sql.text).is_query):
             return ()
-        if sql.verb == "PRAGMA":
-            name, value = sqltext.parse_pragma(sql.text)
-            if name == QUERY_ONLY or name in CONNECTION_PRAGMAS:  # the session serves these itself
-                return [(name, None)] if value is None else ()
+        pragma = sqltext.analyze(sql.text).pragma
+        if pragma is not None and pragma.name in {QUERY_ONLY, *CONNECTION_PRAGMAS}:  # the session serves these itself
+            return [(pragma.name, None)] if pragma.value is None else ()
         explained = Sql("EXPLAIN")
         explained.text = DESCRIBE_PREFIX + sql.text  # without a second analysis
         result = await self.run(Statement(explained, [None] * len(sql.parameters), {}, True))
@@ -243,13 +244,10 @@ class HranaSession(DriverSession):
 def control_verb(sql: Sql | int, stored: Mapping[int, Sql]) -> str:
     """Return BEGIN, COMMIT or ROLLBACK if ``sql`` is such a statement in SQLite's own syntax."""
     text = stored.get(sql) if isinstance(sql, int) else sql
-    return "" if text is None or text.is_too_complex else _control_verb(text.text)
-
-
-@sqltext.cache_by_sql
-def _control_verb(text: str) -> str:
-    control = None if _BEGIN_READONLY.match(text) else parse_transaction_control(text)
-    return "" if control is None else control.verb
+    if text is None or text.is_too_complex:
+        return ""
+    analysis = sqltext.analyze(text.text)
+    return "" if analysis.control is None or analysis.words in _BEGIN_READONLY else analysis.control.verb
 
 
 def _can_share_request(texts: Sequence[Sql]) -> bool:
@@ -274,7 +272,7 @@ async def _encode_statements(texts: Sequence[Sql], batch: Sequence[Statement]) -
 
 
 def _stored_bytes(sql: Sql) -> int:
-    return 4 * len(sql.text) + NAMED_PARAMETER_BYTES * len(sql.parameter_names_by_index) + STORED_SQL_OVERHEAD_BYTES
+    return 4 * len(sql.text) + NAMED_PARAMETER_BYTES * len(sql.analysis.parameters.names) + STORED_SQL_OVERHEAD_BYTES
 
 
 def _require_statement(sql: Sql) -> None:

@@ -46,7 +46,7 @@ class RouteCall:
         try:
             await run(self._iterate_requests() if request is None else request, self._respond)
         except GrpcError as refused:
-            self._failure = self._failure or CallFailed(refused.code.name, refused.text)
+            self._failure = self._failure or CallFailed.from_status(refused)
         finally:
             self._end()
 
@@ -116,7 +116,7 @@ class RouteTransport:
         try:
             return await self._dispatcher.run(self._routes[method.path], call, request)
         except GrpcError as refused:
-            raise CallFailed(refused.code.name, refused.text) from None
+            raise CallFailed.from_status(refused) from None
 
     async def try_fast_path_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Return None: there is no network to bypass."""

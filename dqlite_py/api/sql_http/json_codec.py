@@ -20,11 +20,9 @@ from typing import Any, Final
 import orjson
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http import script_parser
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 NO_STATEMENTS_MESSAGE: Final = 'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
@@ -93,7 +91,7 @@ def parse_sql_body(body: bytes) -> Sequence[pb.Statement]:
         raise _invalid_argument("the statements are not UTF-8") from None
     parsed = pb.ExecuteRequest().statements
     for sql in sqltext.split_statements(text):
-        if parse_transaction_control(sql) is not None:
+        if sqltext.analyze(sql).control is not None:
             return [pb.Statement(sql=text)]
         parsed.add(sql=sql)
     if not parsed:
@@ -132,9 +130,10 @@ def _merge_parameters(sql: str, positional: list[Any], named: Mapping[str, Any])
     count = 0
     by_position: dict[int, Any] = {}
     for part in sqltext.split_statements(sql):
-        in_part, names = script_parser.parse_placeholders(part)
-        by_position |= {count + at: named[name] for at, name in names.items() if name in named}
-        count += in_part
+        total, names = sqltext.analyze(part).parameters
+        keys = {count + number - 1: name[1:] for number, name in names.items() if name[0] != "?"}
+        by_position |= {at: named[key] for at, key in keys.items() if key in named}
+        count += total
     if (wanted := count - len(by_position)) != len(positional):
         raise _invalid_argument(
             f"a statement has {wanted} placeholders without a named value, but {len(positional)} positional values"

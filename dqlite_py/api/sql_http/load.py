@@ -22,9 +22,9 @@ from dqlite_py.api.sql_http.error_messages import outcome_unknown_message
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import ResultsWriter, is_outcome_unknown
 from dqlite_py.api.sql_http.script_parser import (
-    FOREIGN_KEYS_PRAGMA_PATTERN,
     ScriptStep,
     TransactionNesting,
+    sets_foreign_keys,
     statement_error,
 )
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner
@@ -37,7 +37,7 @@ from dqlite_py.api.sql_http.statements import (
     reraise_unless_can_create_database,
 )
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
-from dqlite_py.backup.database_file import MAX_DUMP_STATEMENT_BYTES, WRITABLE_SCHEMA_PRAGMA, apply_dump
+from dqlite_py.backup.database_file import MAX_DUMP_STATEMENT_BYTES, apply_dump, writable_schema_pragma
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import sql_pb2 as pb
@@ -46,7 +46,6 @@ from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, StatementError
 from dqlite_py.sqltext import inserts
-from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 MAX_CONCURRENT_DUMP_LOADS: Final = 6  # each takes up to 15 MiB, plus its long statements
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
@@ -299,9 +298,9 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
     nesting, is_empty = TransactionNesting(), True
     for sql in upload.iter_dump_statements() if itemized else inserts.merge_inserts(upload.iter_dump_statements()):
         is_empty = False
-        control, was_open = parse_transaction_control(sql), nesting.is_open
+        control, was_open = sqltext.analyze(sql).control, nesting.is_open
         if control is None:
-            if not FOREIGN_KEYS_PRAGMA_PATTERN.match(sql):
+            if not sets_foreign_keys(sql):
                 yield ScriptStep(sql, ends_string=itemized)
             continue
         if (error := nesting.apply(control)) is not None:
@@ -330,7 +329,7 @@ def _require_replicable(steps: Iterator[ScriptStep]) -> Iterator[ScriptStep]:
     Such a statement either enables PRAGMA writable_schema or exceeds the size limit.
     """
     for step in steps:
-        if WRITABLE_SCHEMA_PRAGMA.fullmatch(step.sql) or len(step.sql.encode()) > MAX_STATEMENT_BYTES:
+        if writable_schema_pragma(step.sql) or len(step.sql.encode()) > MAX_STATEMENT_BYTES:
             raise _NeedsCopy
         yield step
 

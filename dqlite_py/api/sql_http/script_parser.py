@@ -14,19 +14,10 @@ from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 from dqlite_py.sqlite.user.statements import SQLITE_ERROR
-from dqlite_py.sqltext import statement_pattern
-from dqlite_py.sqltext.transaction_control import (
-    TOKEN,
-    TRANSACTION_CONTROL_START,
-    TransactionControl,
-    parse_transaction_control,
-)
+from dqlite_py.sqltext import CONTROL_VERBS, TransactionControl, analyze
 
 SQLITE_RANGE: Final = 25
 NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
-_MAX_VARIABLES: Final = 32766  # SQLite's limit
-BEGIN_PATTERN: Final = statement_pattern(r"(?:begin|savepoint)\b")
-FOREIGN_KEYS_PRAGMA_PATTERN: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]")
 
 
 class ScriptStep(NamedTuple):
@@ -48,25 +39,15 @@ def statement_error(message: str, code: int = SQLITE_ERROR) -> pb.StatementError
     return pb.StatementError(code=code, message=message, offset=-1)
 
 
-def parse_placeholders(sql: str) -> tuple[int, dict[int, str]]:
-    """Return the number of parameters of a SQL statement, and a mapping from position to name for
-    its named parameters.
+def begins_transaction(sql: str) -> bool:
+    """Return whether a statement is meant to be BEGIN or SAVEPOINT, even if its syntax is wrong."""
+    return analyze(sql).first_word in {"BEGIN", "SAVEPOINT"}
 
-    Positions are assigned as in SQLite, but start at 0. Names are returned without their prefix
-    character.
-    """
-    count = 0
-    positions: dict[str, int] = {}
-    for token in TOKEN.finditer(sql):
-        text = token.group()
-        if text == "?":
-            count += 1
-        elif token.lastgroup == "numbered":
-            count = max(count, min(int(text[1:].lstrip("0")[:6] or 0), _MAX_VARIABLES))
-        elif token.lastgroup == "named" and text not in positions:
-            positions[text] = count
-            count += 1
-    return count, {position: text[1:] for text, position in positions.items()}
+
+def sets_foreign_keys(sql: str) -> bool:
+    """Return whether a statement sets PRAGMA foreign_keys."""
+    pragma = analyze(sql).pragma
+    return pragma is not None and pragma.name == "foreign_keys" and pragma.value is not None
 
 
 def needs_script_runner(strings: Iterable[pb.Statement]) -> bool:
@@ -79,9 +60,9 @@ def needs_script_runner(strings: Iterable[pb.Statement]) -> bool:
     has_setting = False
     for string in strings:
         sql = string.sql
-        if FOREIGN_KEYS_PRAGMA_PATTERN.match(sql):
+        if sets_foreign_keys(sql):
             has_setting = True
-        elif has_setting or TRANSACTION_CONTROL_START.match(sql):
+        elif has_setting or analyze(sql).first_word in {*CONTROL_VERBS, "END"}:
             return True
         if ";" in sql and (end := sqltext.statement_end(sql)) and not sqltext.is_empty(sql[end:]):
             return True
@@ -96,21 +77,20 @@ def split_into_steps(strings: Iterable[pb.Statement]) -> Iterator[ScriptStep]:
     for string in strings:
         parts = list(sqltext.split_statements(string.sql)) or [""]
         given = string.parameters[0] if string.parameters else pb.Parameters()
-        if given.positional and (len(parts) > 1 or parse_transaction_control(parts[0])):
+        if given.positional and (len(parts) > 1 or analyze(parts[0]).control):
             yield from _with_shared_values(parts, given.positional)
             continue
         for number, sql in enumerate(parts, 1):
             parameters: Sequence[pb.Parameters] = string.parameters
             if given.named and len(parts) > 1:
-                _, names = parse_placeholders(sql)
-                named = {name: given.named[name] for name in names.values() if name in given.named}
+                named = {name: given.named[name] for name in analyze(sql).parameter_keys if name in given.named}
                 parameters = [pb.Parameters(named=named)]
             yield _step(sql, parameters, is_last=number == len(parts))
 
 
 def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> ScriptStep:
-    control = parse_transaction_control(sql)
-    if control is None and BEGIN_PATTERN.match(sql):
+    control = analyze(sql).control
+    if control is None and begins_transaction(sql):
         refusal = dry_run_on_empty_database([(sql, ())], is_late=bool)  # for SQLite's own message
         message = f"syntax error in {sql!r:.100}" if refusal is None else refusal.message
         return ScriptStep(sql, is_last, error=statement_error(message))
@@ -123,12 +103,12 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
     The statements take their parameters from ``values`` in order, one for each placeholder. If the
     number of values is wrong, this yields only one item, which carries the error.
     """
-    counts = [parse_placeholders(sql)[0] for sql in parts]
+    counts = [analyze(sql).parameters.total for sql in parts]
     if sum(counts) != len(values):
         message = (
             f"cannot bind parameters: the string has {sum(counts)} placeholders, but {len(values)} values were supplied"
         )
-        begin = next(filter(BEGIN_PATTERN.match, parts), "")
+        begin = next(filter(begins_transaction, parts), "")
         yield ScriptStep(begin, ends_string=True, error=statement_error(message, SQLITE_RANGE))
         return
     remaining = iter(values)

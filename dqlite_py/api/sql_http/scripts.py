@@ -39,7 +39,6 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_INTERRUPT,
     SQLITE_TOOBIG,
 )
-from dqlite_py.sqltext.transaction_control import parse_transaction_control
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
 
@@ -95,7 +94,7 @@ class StepQueue:
         is already known to be invalid.
         """
         return takewhile(
-            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql),
+            lambda step: not script_parser.sets_foreign_keys(step.sql),
             self.peek_until_transaction_control(),
         )
 
@@ -181,13 +180,13 @@ class HttpScriptRunner:
                 await self._steps.skip_rest_of_sql_string()
                 await self._results.add_error(error, self._timing())
                 # The statements after a failed BEGIN were not meant to be committed on their own.
-                if script_parser.BEGIN_PATTERN.match(step.sql):
+                if script_parser.begins_transaction(step.sql):
                     await self._fail_the_rest()
             elif nesting.is_open:
                 await self._explicit_transaction()
-            elif script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
-                _, value = sqltext.parse_pragma(step.sql)
-                self._statements.connection.foreign_keys = sqltext.is_true_pragma_value(value or "")
+            elif script_parser.sets_foreign_keys(step.sql):
+                pragma = sqltext.analyze(step.sql).pragma
+                self._statements.connection.foreign_keys = pragma is not None and pragma.is_on
                 self._buffer_result(pb.Result())
                 await self._flush_buffered()
             elif step.ends_string:
@@ -301,7 +300,7 @@ class HttpScriptRunner:
         await self._steps.peek()
         request = pb.ExecuteRequest()
         for step in self._steps.peek_until_transaction_control():
-            control = parse_transaction_control(step.sql)
+            control = sqltext.analyze(step.sql).control
             if control is not None and control.verb == "ROLLBACK TO":
                 break
             request.statements.append(step.to_statement() if control is None else pb.Statement())
@@ -324,7 +323,7 @@ class HttpScriptRunner:
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
-            pb.Statement() if script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
+            pb.Statement() if script_parser.sets_foreign_keys(step.sql) else step.to_statement()
             for step in islice(steps, self._batch_steps)
         ]
         batch = pb.TransactRequest.Batch(statements=statements)
@@ -457,7 +456,9 @@ def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
     Transaction control such as BEGIN counts as read-only, unless ``is_atomic`` says that the URL
     option `transaction` already wraps the request in a transaction.
     """
-    return all(not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS for step in steps)
+    return all(
+        not is_atomic if step.control else sqltext.analyze(step.sql).first_word in READ_ONLY_KEYWORDS for step in steps
+    )
 
 
 async def run_read_only_script(

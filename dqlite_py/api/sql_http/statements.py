@@ -23,10 +23,9 @@ from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sqlite.user.change_log import is_change_log_pragma
+from dqlite_py.sqlite.user.change_log import change_log_setting
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_TOOBIG
-from dqlite_py.sqltext import statement_pattern
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
 EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"
@@ -36,8 +35,7 @@ SQLITE_READONLY: Final = 8
 WHOLE_REQUEST_ERROR_CODES: Final = frozenset({SQLITE_FULL, SQLITE_TOOBIG})
 READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 # PRAGMA and VACUUM must run alone, not in a batch.
-UNBATCHABLE_PATTERN: Final = statement_pattern(r"(?:pragma|vacuum)\b")
-_CHANGES_ROWS: Final = statement_pattern(r"(?:insert|replace|update|delete|with)\b")
+UNBATCHABLE_KEYWORDS: Final = frozenset({"PRAGMA", "VACUUM"})
 MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
@@ -147,7 +145,7 @@ class HttpStatementRunner:
         connection = self.connection
         connection.last_insert_rowid = result.last_insert_rowid
         connection.total_changes += result.total_changes
-        if result.rows_affected or (not result.columns and _CHANGES_ROWS.match(statement.sql)):
+        if result.rows_affected or (not result.columns and sqltext.analyze(statement.sql).verb in sqltext.DML_VERBS):
             connection.changes = result.rows_affected
 
     # --- writing ----------------------------------------------------------------------------
@@ -270,7 +268,7 @@ class HttpStatementRunner:
     async def run_reads_and_writes_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run a mix of reads and writes in one transaction."""
         # A user without write permission may run these.
-        if all(sqltext.first_word(statement.sql) in READ_ONLY_KEYWORDS for statement in statements):
+        if all(sqltext.analyze(statement.sql).first_word in READ_ONLY_KEYWORDS for statement in statements):
             await self.read_atomically(statements)
         else:
             await self.write_atomically(statements)
@@ -281,7 +279,10 @@ class HttpStatementRunner:
         for at, statement in enumerate(statements):
             if at % STATEMENTS_PER_TIME_SLICE == 0:
                 await asyncio.sleep(0)
-            if sqltext.first_word(statement.sql) in MAYBE_READ_KEYWORDS and not is_change_log_pragma(statement.sql):
+            if (
+                sqltext.analyze(statement.sql).first_word in MAYBE_READ_KEYWORDS
+                and change_log_setting(statement.sql) is None
+            ):
                 await self.write_each(writes)
                 writes = []
                 if await self.read_one(statement, may_write=True):
@@ -422,7 +423,11 @@ def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]
 
     PRAGMA and VACUUM must run alone. The prefix always includes the first statement.
     """
-    alone = (number for number, statement in enumerate(statements) if UNBATCHABLE_PATTERN.match(statement.sql))
+    alone = (
+        number
+        for number, statement in enumerate(statements)
+        if sqltext.analyze(statement.sql).first_word in UNBATCHABLE_KEYWORDS
+    )
     return statements[: max(1, next(alone, len(statements)))]
 
 

@@ -13,8 +13,8 @@ from typing import Final
 from dqlite_py import sqltext
 from dqlite_py.cli.shell.splitter import SingleStatement
 from dqlite_py.client import Connection
-from dqlite_py.session.rows import DML_VERBS
 from dqlite_py.session.scripts import MAX_BATCH_STATEMENTS, execute_dml
+from dqlite_py.sqltext import DML_VERBS
 
 MAX_BATCH_CHARACTERS: Final = 128 << 10
 _RETURNING: Final = re.compile("returning", re.IGNORECASE)
@@ -95,6 +95,6 @@ def _finished(batch: WriteBatch) -> Iterator[tuple[int, str | WriteBatch]]:
 
 
 def _only_writes(text: str) -> bool:
-    if not isinstance(text, SingleStatement) or sqltext.statement_verb(text) not in DML_VERBS:
+    if not isinstance(text, SingleStatement) or sqltext.analyze(text).verb not in DML_VERBS:
         return False
     return not (_RETURNING.search(text) and any(map(_RETURNING.fullmatch, sqltext.token_texts(text))))

@@ -25,7 +25,7 @@ from dqlite_py.client import Connection, Error
 from dqlite_py.session import admin, backup
 from dqlite_py.session import dump as dumps
 from dqlite_py.session.transport import run_blocking
-from dqlite_py.sqltext import quote_identifier, statement_verb
+from dqlite_py.sqltext import analyze, quote_identifier
 from dqlite_py.system.disk import atomic_write
 from dqlite_py.system.escaping import escape_controls
 
@@ -127,13 +127,13 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
             except Error as error:
                 raise click.ClickException(f"{path}: {error}") from None
             return
-        has_own_transactions = any(statement_verb(text) in TRANSACTION_VERBS for _, text in split_input(file))
+        has_own_transactions = any(analyze(text).verb in TRANSACTION_VERBS for _, text in split_input(file))
     if connection.in_transaction:
         connection.commit()
     with open(path, encoding=encoding) as file:
         try:
             for number, text in batch_writes(split_input(file)):
-                what = statement_verb(text.statements[0] if isinstance(text, WriteBatch) else text)
+                what = analyze(text.statements[0] if isinstance(text, WriteBatch) else text).verb
                 if not (has_own_transactions or connection.in_transaction or what in {"", "PRAGMA"}):
                     connection.execute("BEGIN IMMEDIATE")
                 if what:

@@ -8,7 +8,7 @@ from typing import Final
 
 from dqlite_py import sqltext
 from dqlite_py.session.session_state import CONNECTION_PRAGMAS
-from dqlite_py.sqltext import is_true_pragma_value, parse_pragma
+from dqlite_py.sqltext import splitting
 
 TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 
@@ -20,12 +20,12 @@ def first_transaction(text: str) -> list[str]:
     the script. That test does not apply pragmas. If the script enables a pragma that changes how
     statements behave, the test could reject valid SQL, so the result is an empty list.
     """
-    parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
-    pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
-    if any(name in CONNECTION_PRAGMAS and is_true_pragma_value(value or "") for name, value in pragmas):
+    parts = [part for part in sqltext.split_statements(text) if sqltext.analyze(part).verb]
+    pragmas = filter(None, (sqltext.analyze(part).pragma for part in parts))
+    if any(pragma.name in CONNECTION_PRAGMAS and pragma.is_on for pragma in pragmas):
         return []
-    parts = [part for part in parts if sqltext.statement_verb(part) != "PRAGMA"]
-    verbs = [sqltext.statement_verb(part) for part in parts]
+    parts = [part for part in parts if sqltext.analyze(part).verb != "PRAGMA"]
+    verbs = [sqltext.analyze(part).verb for part in parts]
     ends = (number for number, verb in enumerate(verbs) if number and verb in TRANSACTION_VERBS)
     if verbs and verbs[0] in TRANSACTION_VERBS:
         return parts[1 : next(ends, len(parts))]
@@ -94,7 +94,7 @@ class _Splitter:
             self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
             start += len(self._parts[-1])
             part, self._parts = "".join(self._parts), []
-            ends = sqltext.TRIGGER_END.match(part) if self._trigger else not sqltext.CREATE_TRIGGER.match(part)
+            ends = splitting.TRIGGER_END.match(part) if self._trigger else not splitting.CREATE_TRIGGER.match(part)
             self._trigger.append(part)
             if ends:
                 yield from self.take()
@@ -126,7 +126,7 @@ class _Splitter:
                 if end < 0:
                     return
                 at, self._closer = end + len(self._closer), ""
-            plain = sqltext.BEFORE_SEMICOLON.match(line, at)
+            plain = splitting.BEFORE_SEMICOLON.match(line, at)
             assert plain is not None, "the pattern matches the empty string"
             at = plain.end()
             if at == len(line):

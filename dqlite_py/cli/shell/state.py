@@ -255,5 +255,5 @@ class SqlShell:
             command(self, text.strip())
             return
         for sql in sqltext.split_statements(text):
-            if sqltext.statement_verb(sql):
+            if sqltext.analyze(sql).verb:
                 self.run_statement(sql)

@@ -12,7 +12,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 import dqlite_py.client
 from dqlite_py.session.exceptions import Error, is_permission_denied
 from dqlite_py.session.settings import ISOLATION_LEVELS
-from dqlite_py.sqltext import statement_verb
+from dqlite_py.sqltext import analyze
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"
@@ -171,6 +171,6 @@ class SqliteNamedDialect(DqliteDialect):
         has been set, SQLite refuses LIKE in indexes and generated columns. On a server this would
         affect all clients.
         """
-        if CASE_SENSITIVE_LIKE in statement and statement_verb(statement) == "PRAGMA":
+        if CASE_SENSITIVE_LIKE in statement and analyze(statement).verb == "PRAGMA":
             statement = f"PRAGMA {CASE_SENSITIVE_LIKE}"
         super().do_execute(cursor, statement, parameters, context)

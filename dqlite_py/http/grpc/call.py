@@ -28,7 +28,15 @@ from dqlite_py.http.grpc.messages import (
     frame_message,
     percent_encode,
 )
-from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, GrpcService, MethodKind
+from dqlite_py.http.grpc.service import (
+    REASON_TRAILER,
+    CallContext,
+    Code,
+    GrpcError,
+    GrpcMethod,
+    GrpcService,
+    MethodKind,
+)
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
@@ -376,19 +384,19 @@ class GrpcCall(ABC):
     def fail(self, rpc_error: GrpcError) -> None:
         """End the call with an error status and cancel its handler."""
         if not self.ended:
-            self._send_status(rpc_error.code, rpc_error.text)
+            self._send_status(rpc_error.code, rpc_error.text, rpc_error.reason)
             self._cancel()
 
     def on_server_stopped(self) -> None:
         """End the call with the status for a server that is shutting down."""
         if not self.ended:
             error = self._service.observer.shutdown_error
-            self._send_status(error.code, error.text)
+            self._send_status(error.code, error.text, error.reason)
 
     def _on_handler_error(self, error: Exception) -> None:
         """Convert a handler's exception to a gRPC status, and end the call with that status."""
         rpc_error = self._service.observer.to_grpc_error(self._method.path, error)
-        self._send_status(rpc_error.code, rpc_error.text)
+        self._send_status(rpc_error.code, rpc_error.text, rpc_error.reason)
 
     def _on_deadline(self) -> None:
         self.fail(GrpcError(Code.DEADLINE_EXCEEDED, DEADLINE_EXCEEDED_MESSAGE))
@@ -493,7 +501,7 @@ class GrpcCall(ABC):
         self._host.schedule_flush()
         self._close(Code.OK)
 
-    def _send_status(self, code: Code, text: str) -> None:
+    def _send_status(self, code: Code, text: str, reason: str = "") -> None:
         """End the call with trailers. If nothing was sent yet, it is a trailers-only response."""
         if self.ended:
             return
@@ -501,6 +509,8 @@ class GrpcCall(ABC):
         fields.append((b"grpc-status", b"%d" % code))
         if text:
             fields.append((b"grpc-message", percent_encode(text)))
+        if reason:
+            fields.append((REASON_TRAILER, reason.encode()))
         if self._head.has_unknown_encoding:
             fields.append(ACCEPTED_ENCODINGS)
         connection = self._host.connection

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from dqlite_py.http.grpc.messages import MESSAGE_PREFIX, MessageAssembler, frame_message
-from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.http.grpc.service import REASON_TRAILER, Code, GrpcError
 from dqlite_py.http.h2 import frames, settings
 from dqlite_py.http.h2.framer import FrameParser
 from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
@@ -276,7 +276,8 @@ class GrpcClientConnection:
         if int(status) != Code.OK:
             is_known = int(status) in Code.__members__.values()
             text = unquote(self._fields.get(b"grpc-message", b"").decode("ascii", "replace"))
-            raise GrpcError(Code(int(status)) if is_known else Code.UNKNOWN, text)
+            reason = self._fields.get(REASON_TRAILER, b"").decode("ascii", "replace")
+            raise GrpcError(Code(int(status)) if is_known else Code.UNKNOWN, text, reason)
         if len(self._blocks) == 2:
             headers, trailers = self._blocks
             ending = Struct(f"{_HEAD}{len(trailers)}s")

@@ -108,7 +108,9 @@ class MessageAssembler:
             raise GrpcError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
         if length > self._max_bytes:
             raise GrpcError(
-                Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {self._max_bytes})"
+                Code.RESOURCE_EXHAUSTED,
+                f"grpc: received message larger than max ({length} vs. {self._max_bytes})",
+                "MESSAGE_TOO_LARGE",
             )
 
     def _decompress_or_defer(self, message: CompressedMessage) -> bytes:
@@ -126,6 +128,7 @@ class MessageAssembler:
             raise GrpcError(
                 Code.RESOURCE_EXHAUSTED,
                 f"grpc: message after decompression larger than max ({len(message)} vs. {self._max_bytes})",
+                "MESSAGE_TOO_LARGE",
             )
         if not inflater.eof:
             raise GrpcError(Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")

@@ -37,13 +37,20 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class GrpcError(Exception):
-    """A gRPC status other than OK, with its ``code`` and its message in ``text``."""
+REASON_TRAILER = b"dqlite-reason"
 
-    def __init__(self, code: Code, text: str) -> None:
+
+class GrpcError(Exception):
+    """A gRPC status other than OK, with its ``code`` and its message in ``text``.
+
+    ``reason`` is a machine-readable name for the cause, or empty. It travels in a trailer of its own.
+    """
+
+    def __init__(self, code: Code, text: str, reason: str = "") -> None:
         super().__init__(f"{code.name}: {text}")
         self.code = code
         self.text = text
+        self.reason = reason
 
 
 class MethodKind(StrEnum):

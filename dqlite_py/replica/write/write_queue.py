@@ -15,6 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
+from dqlite_py import released_errors
 from dqlite_py.errors import (
     CorruptFile,
     DqliteError,
@@ -60,7 +61,7 @@ def fail_promise(promise: Promise[Any], error: Exception) -> None:
 
 def database_locked_error() -> StatementError:
     """Return the error for a request whose busy timeout has passed. Programs compare its text."""
-    return StatementError(code=SQLITE_BUSY, message="database is locked", statement=0, offset=-1)
+    return StatementError(code=SQLITE_BUSY, message=released_errors.LOCKED, statement=0, offset=-1)
 
 
 class WriteQueue:

@@ -7,7 +7,6 @@ temporary objects only on a connection that belongs to one client.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, Final, Protocol
@@ -63,7 +62,6 @@ _WRITE_PRAGMAS = (  # pragmas that change the database itself, or last for a tra
     "application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version",
 )  # fmt: skip
 _JOURNAL_MODE_WAL = ("journal_mode", "wal")  # many programs set this, and it is always the case
-_ON: Final = frozenset(("1", "on", "true", "yes"))
 _ONE_REQUEST: Final = (
     "each request is one transaction. Use the driver's transactions, or add `transaction` to the HTTP URL"
 )
@@ -84,15 +82,6 @@ _STORED_STATEMENTS: Final = (
 _DEFINITIONS: Final = (*_TABLE_DEFINITIONS, *_STORED_STATEMENTS, apsw.SQLITE_CREATE_VTABLE)
 
 
-# Unlike sqltext.BLANKS, this excludes an unterminated comment.
-_GAP: Final = r"(?>[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"
-_NAME: Final = r"""["'`\[]?({})["'`\]]?"""
-_PRAGMA: Final = re.compile(
-    rf"{_GAP}pragma\b{_GAP}(?:{_NAME.format('?:main')}{_GAP}\.{_GAP})?"
-    rf"{_NAME.format('[a-z_]++')}{_GAP}([=(][^;]*+)?(?>{_GAP};)*+{_GAP}(?:--[^\n]*)?",
-    re.IGNORECASE | re.DOTALL,
-)
-_VACUUM: Final = sqltext.statement_pattern(r"vacuum(?:\s+main)?[\s;]*")
 # Tuning pragmas have no effect, because the operator tunes the server. As in SQLite, those in the
 # first set return the current value, and those in the second return nothing.
 _REPORTING_PRAGMAS: Final = frozenset(
@@ -115,7 +104,6 @@ _FIXED_PRAGMAS: Final = {
     "full_column_names": False, "legacy_file_format": False, "reverse_unordered_selects": False,
     "short_column_names": True, "trusted_schema": False, "writable_schema": False,
 }  # fmt: skip
-_OFF: Final = frozenset(("0", "off", "false", "no"))
 _WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
@@ -136,21 +124,21 @@ def rewrite_for_replication(sql: str, *, is_legacy_client: bool = False) -> str:
     Other statements are returned unchanged. Foreign keys are always enforced for a legacy client,
     so it may restate that setting.
     """
-    if _VACUUM.fullmatch(sql):
+    analysis = sqltext.analyze(sql)
+    if analysis.first_word == "VACUUM" and tuple(map(sqltext.unquote, analysis.words[1:])) in {(), ("main",)}:
         return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
-    match = _PRAGMA.fullmatch(sql)
-    if match is None:
+    pragma = analysis.pragma
+    if pragma is None or not pragma.is_on_main:
         return hide_server_tables(sql)
-    name = match[1].lower()
-    if match[2] and name != "wal_checkpoint":
-        if name in _REPORTING_PRAGMAS:
-            return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
-        if name in _FIXED_PRAGMAS and sqltext.parse_pragma(sql)[1] in (_ON if _FIXED_PRAGMAS[name] else _OFF):
-            return _WITHOUT_EFFECT
-        if is_legacy_client and name == "foreign_keys" and sqltext.parse_pragma(sql)[1] in _ON:
-            return _WITHOUT_EFFECT
-        return _WITHOUT_EFFECT if name in _IGNORED_PRAGMAS else sql
-    return _PRAGMA_SUBSTITUTES.get(name, sql)
+    name = pragma.name
+    if pragma.value is None or name == "wal_checkpoint":
+        return _PRAGMA_SUBSTITUTES.get(name, sql)
+    if name in _REPORTING_PRAGMAS:
+        return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
+    is_restated = _FIXED_PRAGMAS.get(name) == pragma.is_on or (
+        is_legacy_client and name == "foreign_keys" and pragma.is_on
+    )
+    return _WITHOUT_EFFECT if is_restated or name in _IGNORED_PRAGMAS else sql
 
 
 def hide_server_tables(sql: str) -> str:
@@ -400,7 +388,7 @@ class Authorizer:
             name, argument = first.lower(), second.lower()
             if self.inline_limits is not None and name in NON_INLINE_PRAGMAS:
                 return "this pragma must run on a thread"
-            if name == "foreign_keys" and (argument in _ON) == self.state.enforces_foreign_keys:
+            if name == "foreign_keys" and sqltext.Pragma(None, name, second).is_on == self.state.enforces_foreign_keys:
                 return ""
             if database == "temp" and argument and name in _WRITE_PRAGMAS and not is_private(self._connection):
                 return _TEMPORARIES

@@ -22,7 +22,7 @@ import msgpack
 
 from dqlite_py.sqlite.user.extension_guard import extension_backing_tables
 from dqlite_py.sqlite.user.main_tables import list_main_tables
-from dqlite_py.sqltext import SPACES_AND_COMMENTS, quote_identifier, statement_pattern
+from dqlite_py.sqltext import analyze, quote_identifier
 
 DEFAULT_RETENTION_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
 MIN_RETENTION_BYTES: Final = 1 << 20
@@ -57,11 +57,6 @@ _OBJECTS: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*'"""
 _COLUMNS: Final = "SELECT name, hidden, pk FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid"
 _KEY_INDEX: Final = "SELECT 1 FROM temp.pragma_index_list(?, 'main') WHERE origin = 'pk'"
-_CREATES: Final = statement_pattern(rf"create{SPACES_AND_COMMENTS}table\b")
-_PRAGMA: Final = statement_pattern(
-    r"pragma\s+(?:main\s*\.\s*)?"
-    r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*"
-)
 _UNLOGGED: Final = ("sqlite_", "_dqlite_")  # prefixes of table names
 _MAX_DIGITS: Final = 16
 _WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": DEFAULT_RETENTION_BYTES, "yes": DEFAULT_RETENTION_BYTES}
@@ -293,7 +288,7 @@ class ChangeLog:
         changed = set(before.items()) ^ set(self._objects.items())
         tables = sorted({table for _, (table, _) in changed})
         created = ""
-        if _CREATES.match(sql):
+        if analyze(sql).words[:2] == ("create", "table"):
             created = next(name for kind, name in self._objects.keys() - before if kind == "table")
             sql = self._objects["table", created][1]  # the statement may be CREATE TABLE AS SELECT
         self._changes.append(self._pack(("schema", sql.strip(), tables)))
@@ -430,9 +425,10 @@ class ChangeLog:
 
 
 # --- configuring and reading the log --------------------------------------------------------------
-def is_change_log_pragma(sql: str) -> bool:
-    """Return whether ``sql`` is a ``PRAGMA change_log`` statement that sets a value."""
-    return _PRAGMA.fullmatch(sql) is not None
+def change_log_setting(sql: str) -> str | None:
+    """Return the value that ``sql`` sets if it is ``PRAGMA change_log``, else None."""
+    pragma = analyze(sql).pragma
+    return pragma.value if pragma is not None and pragma.name == "change_log" and pragma.is_on_main else None
 
 
 def parse_retention_pragma(sql: str) -> int | None:
@@ -440,10 +436,9 @@ def parse_retention_pragma(sql: str) -> int | None:
 
     Raises ValueError, with a message for the user, if the value is invalid or unsupported.
     """
-    match = _PRAGMA.fullmatch(sql)
-    if match is None:
+    if (setting := change_log_setting(sql)) is None:
         return None
-    word = match[1].lower()
+    word = setting.lower()
     retention_bytes = int(word) if word.isdecimal() and len(word) < _MAX_DIGITS else _WORDS.get(word, -1)
     if retention_bytes and retention_bytes < MIN_RETENTION_BYTES:
         raise ValueError(

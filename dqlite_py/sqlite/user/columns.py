@@ -7,11 +7,10 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.sqltext import statement_pattern
+from dqlite_py.sqltext import analyze
 
 # Makes a statement return its result columns without running. It is not valid SQL otherwise.
 DESCRIBE_PREFIX: Final = "EXPLAIN COLUMNS "
-_PRAGMA: Final = statement_pattern(r"pragma\b")
 
 
 def describe_statement(
@@ -59,5 +58,5 @@ def refresh_schema_for_pragma(connection: apsw.Connection, sql: str) -> None:
     Inside a read transaction this is unnecessary, because SQLite checks the schema when the
     transaction begins.
     """
-    if _PRAGMA.match(sql):
+    if analyze(sql).first_word == "PRAGMA":
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")

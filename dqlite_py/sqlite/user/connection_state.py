@@ -114,7 +114,7 @@ class ConnectionStateEmulator:
         self._connection = connection
         self._default_foreign_keys = connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1) == 1
         self._settings = (self._default_foreign_keys, *(False for _ in BOOLEAN_PRAGMAS))
-        self._changes = 0
+        self.changes = 0
         # The value that SQLite reports in place of ``_changes``, if any.
         self._seeded_changes: int | None = None
         self._has_counter = False
@@ -147,7 +147,7 @@ class ConnectionStateEmulator:
                     self._connection.execute(f"PRAGMA {name}={value:d}")
             self._settings = wanted
         self._connection.set_last_insert_rowid(state.last_insert_rowid)
-        self._changes = state.changes
+        self.changes = state.changes
         self._data_version.value = state.data_version
         self._changes_before = state.total_changes - self._connection.total_changes()
 
@@ -172,7 +172,7 @@ class ConnectionStateEmulator:
 
     def record_changed_row_count(self, changes: int) -> None:
         """Record that the client's last INSERT, UPDATE or DELETE changed ``changes`` rows."""
-        self._changes = changes
+        self.changes = changes
         if self._seeded_changes is not None:
             self._seeded_changes = self._connection.changes()
 
@@ -182,7 +182,7 @@ class ConnectionStateEmulator:
         The server normally answers changes() from the client's state. But inside a trigger,
         changes() must count the trigger's own statements, and only SQLite's counter tracks that.
         """
-        self._seeded_changes = min(self._changes, _MAX_SEEDED_CHANGES)
+        self._seeded_changes = min(self.changes, _MAX_SEEDED_CHANGES)
         if self._connection.changes() == self._seeded_changes:
             return
         if not self._has_counter:
@@ -201,9 +201,9 @@ class ConnectionStateEmulator:
 
     def _sql_changes(self, *_: object) -> int:
         if self._seeded_changes is None:
-            return self._changes
+            return self.changes
         reported = self._connection.changes()
-        return self._changes if reported == self._seeded_changes else reported
+        return self.changes if reported == self._seeded_changes else reported
 
     def total_changes(self, *_: object) -> int:
         """Return the result of total_changes() for the current client."""

@@ -17,14 +17,11 @@ from math import isqrt
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.sqlite.user.parameters import (
-    COMMENT_PATTERN,
-    IDENTIFIER_CHAR_PATTERN,
-    QUOTED_PATTERN,
-    VARIABLE_PATTERN,
-    ParameterNumbering,
     intern_strings,
 )
 from dqlite_py.sqlite.writers import schema_source
+from dqlite_py.sqltext.lexer import COMMENT, IDENTIFIER_CHARACTER, QUOTED
+from dqlite_py.sqltext.parameters import VARIABLE, ParameterNumbering
 
 MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
@@ -67,8 +64,8 @@ _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST
     OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
 _FTS_MODULE: Final = re.compile(r"\busing\W{1,20}fts([345])\b", re.IGNORECASE)
 TOKEN_PATTERN: Final = re.compile(
-    rf"(?:{COMMENT_PATTERN}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
-    rf"|{QUOTED_PATTERN}|{VARIABLE_PATTERN}|{IDENTIFIER_CHAR_PATTERN}++|\|\||\S)",
+    rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
+    rf"|{QUOTED}|{VARIABLE}|{IDENTIFIER_CHARACTER}++|\|\||\S)",
     re.DOTALL | re.ASCII,
 )
 

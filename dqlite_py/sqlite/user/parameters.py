@@ -13,30 +13,14 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from dqlite_py.sqltext import statement_pattern
+from dqlite_py.sqltext import analyze
+from dqlite_py.sqltext.parameters import MAX_VARIABLES, UP_TO_VARIABLE, ParameterNumbering
 
 MAX_NAMES_WITHOUT_REWRITE: Final = 200  # up to here the quadratic cost is below that of the rewrite
 _CHUNK_VARIABLES: Final = 1000
-MAX_VARIABLES: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
-
-# The parts of SQLite's tokenizer that determine where a parameter is.
-IDENTIFIER_CHAR_PATTERN: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
-QUOTED_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-COMMENT_PATTERN: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
-VARIABLE_PATTERN: Final = (
-    rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHAR_PATTERN}"
-    rf"(?>{IDENTIFIER_CHAR_PATTERN}|::)*+(?:\([^\s)]*+\))?"
-)
-# The text up to the next parameter, and that parameter.
-_UP_TO_VARIABLE: Final = re.compile(
-    rf"((?>[ ,()]++|{QUOTED_PATTERN}|{COMMENT_PATTERN}|\ufeff"
-    rf"|(?!\$){IDENTIFIER_CHAR_PATTERN}++|(?!{VARIABLE_PATTERN}).)*+)"
-    rf"({VARIABLE_PATTERN}|\Z)",
-    re.DOTALL,
-)
 _NUMBERED: Final = re.compile(r"\?[0-9]")
 # CREATE TABLE AS would store the rewritten text in the names of its columns.
-_REWRITABLE: Final = statement_pattern(r"(?:select|values|with|insert|replace|update|delete|explain)\b")
+_REWRITABLE: Final = frozenset(("SELECT", "VALUES", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE", "EXPLAIN"))
 # SQLite names a result column after the text of its expression, including a trailing comment. The
 # comment holds the parameter's number, so that the original text can be restored.
 _MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
@@ -49,49 +33,6 @@ def intern_strings(texts: Iterable[str]) -> list[str]:
     """
     known: dict[str, str] = {}
     return [known.setdefault(text, text) for text in texts]
-
-
-class ParameterNumbering:
-    """Assigns numbers to the parameters of one statement, in order, as SQLite does."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.names: dict[int, str] = {}  # with their prefix; anonymous parameters have none
-        self._numbers: dict[str, int] = {}
-
-    def add(self, variable: str) -> int:
-        """Register the statement's next parameter, such as ``?`` or ``:name``; return its number.
-
-        Numbers start at 1.
-        """
-        if variable == "?":
-            number = self.count + 1
-        elif variable[0] == "?":
-            number = int(variable[1:].lstrip("0")[:10] or 0)
-        else:
-            number = self._numbers.setdefault(variable, self.count + 1)
-        if variable != "?":
-            self.names.setdefault(number, variable)
-        self.count = max(self.count, number)
-        return number
-
-    def add_all(self, variables: list[str]) -> list[int]:
-        """Register all parameters of a statement, and return the number that SQLite gives each."""
-        if "?" in "".join(variables):
-            return [self.add(variable) for variable in variables]
-        self.names = dict(enumerate(dict.fromkeys(variables), 1))
-        self._numbers = dict(zip(self.names.values(), self.names, strict=True))
-        self.count = len(self.names)
-        return list(map(self._numbers.__getitem__, variables))
-
-
-def parameter_names(sql: str) -> list[str | None]:
-    """Return the name of each parameter of a statement, with its prefix; None if it has no name."""
-    numbering = ParameterNumbering()
-    for match in _UP_TO_VARIABLE.finditer(sql):
-        if match[2]:
-            numbering.add(match[2])
-    return list(map(numbering.names.get, range(1, min(numbering.count, MAX_VARIABLES + 1) + 1)))
 
 
 class PositionalStatement:
@@ -110,7 +51,7 @@ class PositionalStatement:
         self._sources = list(range(1, min(self._numbering.count, MAX_VARIABLES + 1) + 1))
         self.sql = sql
         is_valid = min(numbers) > 0 and self._numbering.count <= MAX_VARIABLES
-        self._is_rewritten = is_valid and "\x01" not in sql and _REWRITABLE.match(sql) is not None
+        self._is_rewritten = is_valid and "\x01" not in sql and analyze(sql).first_word in _REWRITABLE
         if self._is_rewritten:
             markers = zip(texts, self._anonymous(numbers), range(len(numbers)), strict=False)
             pieces, chunks = (f"{text}{token}/*\x01{place}*/" for text, token, place in markers), []
@@ -129,7 +70,7 @@ class PositionalStatement:
             return None
         if sum(map(sql.count, ":@$#")) <= MAX_NAMES_WITHOUT_REWRITE and not _NUMBERED.search(sql):
             return None
-        matches, texts, tokens = _UP_TO_VARIABLE.finditer(sql), list[str](), list[str]()
+        matches, texts, tokens = UP_TO_VARIABLE.finditer(sql), list[str](), list[str]()
         while chunk := [match.groups() for match in islice(matches, _CHUNK_VARIABLES)]:
             texts += intern_strings(text for text, _ in chunk)
             tokens += intern_strings(token for _, token in chunk if token)

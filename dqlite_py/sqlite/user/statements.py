@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 
 from dqlite_py.errors import RequestRefused
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,
     StatementDeadline,
@@ -43,7 +44,7 @@ from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.sqlite.user.parameters import PositionalStatement
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableAccess, TableSet
-from dqlite_py.sqltext import fold_case, statement_pattern
+from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
 from dqlite_py.vfs.checksums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -65,8 +66,7 @@ SQLITE_INTERRUPT: Final = apsw.SQLITE_INTERRUPT
 SQLITE_NOMEM: Final = apsw.SQLITE_NOMEM
 SQLITE_ABORT_ROLLBACK: Final = apsw.SQLITE_ABORT_ROLLBACK
 # Statements that report how many rows they changed.
-_COUNTED: Final = statement_pattern(r"(?:insert|update|delete|replace|with)\b")
-_VACUUMS: Final = statement_pattern(r"vacuum\b")
+_COUNTED: Final = DML_VERBS | {"WITH"}
 _SEVERAL: Final = "more than one statement in a string: send each statement separately"
 _VACUUM_INTO: Final = (
     "VACUUM INTO is not supported, because it would write a file on the server: for a local copy, "
@@ -74,8 +74,6 @@ _VACUUM_INTO: Final = (
 )
 _SIZED: Final = (str, bytes)
 _REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
-_DROPS: Final = statement_pattern(r"drop\s+table\b")
-_DROPS_ANY: Final = statement_pattern(r"drop\b")
 _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
 _SCHEMA_TOO_DEEP: Final = (
     "the views, triggers or generated columns of the schema are nested too deeply: drop or simplify some of them"
@@ -98,7 +96,8 @@ class StatementError(RequestRefused):
     """SQLite rejected a user's statement, or its result exceeds a limit.
 
     ``code`` is SQLite's extended result code. ``offset`` is the position of the error in the
-    statement, in characters, or -1 if it is unknown.
+    statement, in characters, or -1 if it is unknown. ``reason`` and ``counters`` are as in the protobuf
+    message. They are not among the ``FIELDS``, so a leader must encode the error to pass them on.
     """
 
     FIELDS = ("code", "message", "statement", "offset")
@@ -107,6 +106,8 @@ class StatementError(RequestRefused):
     message: str
     statement: int  # its index in the request, from 0
     offset: int
+    reason: Reason.ValueType = Reason.NO_REASON
+    counters: ExecutionResult | None = None
 
     @property
     def name(self) -> str:
@@ -122,7 +123,7 @@ class ExecutionResult:
     columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
     rows: list[Row] = field(default_factory=list)
     rows_affected: int = 0
-    changes: int = 0  # of the last parameter set
+    changes: int = 0  # of the last parameter set; 0 if the statement has not updated changes()
     total_changes: int = 0  # including changes by triggers and foreign key actions
     last_insert_rowid: int = 0
     may_have_written: bool = False
@@ -212,7 +213,7 @@ class StatementRunner:
         if (
             self._authorizer.state.drops_without_cascade
             and self._authorizer.state.enforces_foreign_keys
-            and _DROPS.match(sql)
+            and analyze(sql).words[:2] == ("drop", "table")
         ):
             self._authorizer.state.set_foreign_keys(False)
             try:
@@ -227,7 +228,7 @@ class StatementRunner:
 
     def _run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
-        counts = _COUNTED.match(sql) is not None
+        counts = analyze(sql).first_word in _COUNTED
         start, calls_before = authorizer.state.total_changes(), authorizer.call_count
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
         authorizer.should_stop = self._should_stop
@@ -249,6 +250,9 @@ class StatementRunner:
             self._undo(cursor, error)
             self.failed_halfway = authorizer.state.total_changes() != start
             refused = self._translate_error(sql, error) if isinstance(error, _REFUSALS) else error
+            if isinstance(refused, StatementError) and result.may_have_written:
+                refused.counters = self._counters_since(start)
+                refused.reason = Reason.FAILED_HALFWAY if self.failed_halfway else Reason.NO_REASON
             self._number += self._continues_on_error
             try:
                 if refused is error:
@@ -269,8 +273,18 @@ class StatementRunner:
             )
         result.total_changes = authorizer.state.total_changes() - start
         result.last_insert_rowid = connection.last_insert_rowid()
+        if result.total_changes and not counts:  # as by CREATE VIRTUAL TABLE, or DROP TABLE with foreign keys
+            result.changes = connection.changes()
+            authorizer.state.record_changed_row_count(result.changes)
         self._number += 1
         return result
+
+    def _counters_since(self, start: int) -> ExecutionResult:
+        """Return the client's counters after a failed statement, before which total_changes() was ``start``."""
+        state, rowid = self._authorizer.state, self._connection.last_insert_rowid()
+        return ExecutionResult(
+            changes=state.changes, total_changes=state.total_changes() - start, last_insert_rowid=rowid
+        )
 
     def _by_position(self, positional: PositionalStatement, runs: Sequence[Parameters]) -> list[Parameters]:
         try:
@@ -354,7 +368,7 @@ class StatementRunner:
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
         # Only an earlier release can have created tables or views that are nested this deeply.
         too_deep = self._authorizer.limits.too_deep_objects
-        if too_deep and not _DROPS_ANY.match(sql) and mentions_any_name(sql, too_deep):
+        if too_deep and analyze(sql).first_word != "DROP" and mentions_any_name(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
 
     def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
@@ -460,7 +474,7 @@ class StatementRunner:
         statements that begin with INSERT, UPDATE, DELETE, REPLACE or WITH are checked. For all
         others the result is True.
         """
-        if not _COUNTED.match(sql) or not self._rejected_sql:
+        if analyze(sql).first_word not in _COUNTED or not self._rejected_sql:
             return True  # a pragma can take effect when compiled, and no limit applies here
         try:
             describe_statement(self._connection, self._rejected_sql, (), USER_STATEMENT_FLAG)
@@ -602,7 +616,7 @@ class StatementRunner:
             if self._authorizer.client_functions is not None:
                 self._authorizer.client_functions.lower_limits()
             # Other statements may change the schema; no other client can.
-            if not _COUNTED.match(sql):
+            if analyze(sql).first_word not in _COUNTED:
                 self._is_schema_fresh = False
             if cursor.description:
                 qualified = self._authorizer.state.qualify_columns
@@ -726,7 +740,7 @@ class StatementRunner:
         if isinstance(error, apsw.AuthError):
             return self._error(code, self._authorizer.denial_reason or str(error), at)
         # SQLite's text implies it could work elsewhere.
-        if _VACUUMS.match(sql) and "within a transaction" in str(error):
+        if analyze(sql).first_word == "VACUUM" and "within a transaction" in str(error):
             return self._error(code, _VACUUM_INTO, at)
         message = self._authorizer.extensions.explain(original(str(error)))
         return self._error(code, self._authorizer.limits.statement_limits.explain_error(message), at)

@@ -68,7 +68,7 @@ class SimFeedTransport:
 
     async def open_server_stream(self, _method: object, request: Any, _metadata: object) -> SimChangesStream:
         if not self._member.up:
-            raise CallFailed("UNAVAILABLE", "failed to connect")
+            raise CallFailed("UNAVAILABLE", "failed to connect", was_not_sent=True)
         self._streams.append(SimChangesStream(self._member, request))
         return self._streams[-1]
 

@@ -4,8 +4,7 @@ import weakref
 
 import pytest
 
-from dqlite_py.session.statements import is_read_only, parameter_names
-from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, is_complete, split_statements, statement_verb
+from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, analyze, is_complete, split_statements
 
 
 @pytest.mark.parametrize(
@@ -33,7 +32,7 @@ from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, is_complete, split_statement
     ],
 )  # fmt: skip
 def test_the_verb_decides_where_a_statement_goes(sql: str, expected: str, is_read: bool) -> None:
-    assert (statement_verb(sql), is_read_only(sql)) == (expected, is_read)
+    assert (analyze(sql).verb, analyze(sql).is_query) == (expected, is_read)
 
 
 TRIGGER = (
@@ -79,6 +78,6 @@ class Text(str):
 def test_long_texts_are_not_cached() -> None:
     text = Text(f"INSERT INTO t VALUES ('{'x' * MAX_CACHED_SQL_CHARS}')")
     kept = weakref.ref(text)
-    assert (statement_verb(text), is_read_only(text), parameter_names(text)) == ("INSERT", False, ())
+    assert (analyze(text).verb, analyze(text).is_query, analyze(text).parameter_keys) == ("INSERT", False, ())
     del text
     assert kept() is None

@@ -1,0 +1,74 @@
+"""The parser of PRAGMA statements, and SQLite's interpretation of their values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from dqlite_py.sqltext.lexer import NUMBER, fold_case, is_name, unquote
+
+# The pragmas that change a database. All other pragmas read a value or configure a connection.
+_WRITE_WITH_VALUE: Final = frozenset(("user_version", "application_id", "change_log"))
+_ALWAYS_WRITE: Final = frozenset(("defer_foreign_keys", "incremental_vacuum", "optimize"))
+_NUMBER: Final = re.compile(NUMBER)
+_LEADING_INTEGER: Final = re.compile(r"0[xX](?=[0-9a-fA-F])0*([0-9a-fA-F]{0,9})|([-+]?)0*([0-9]{0,11})")
+
+
+class Pragma(NamedTuple):
+    """A PRAGMA statement. No field has quotes, and the names are in lower case."""
+
+    schema: str | None
+    name: str
+    value: str | None
+
+    @property
+    def writes(self) -> bool:
+        """Whether the pragma changes the database, or needs a write transaction."""
+        return self.name in _ALWAYS_WRITE or (self.name in _WRITE_WITH_VALUE and self.value is not None)
+
+    @property
+    def is_on_main(self) -> bool:
+        """Whether the pragma names no schema, or ``main``."""
+        return self.schema in {None, "main"}
+
+    @property
+    def integer(self) -> int:
+        """The value as SQLite reads a 32-bit integer: up to its first other character, and 0 if it overflows."""
+        parts = _LEADING_INTEGER.match(self.value or "")
+        assert parts is not None, "the pattern matches an empty text"
+        number = int(f"{parts[2]}0{parts[3]}") if parts[1] is None else int(f"0{parts[1]}", 16)
+        return number if -(1 << 31) <= number < 1 << 31 else 0
+
+    @property
+    def is_on(self) -> bool:
+        """The value as SQLite reads a boolean."""
+        value = fold_case(self.value or "")
+        return self.integer != 0 if "0" <= value[:1] <= "9" else value in {"on", "yes", "true"}
+
+
+def parse_pragma(words: Sequence[str]) -> Pragma | None:
+    """Parse the tokens after the keyword PRAGMA. Return None for a syntax error or a second statement."""
+    schema = None
+    match words:
+        case [first, ".", *rest] if is_name(first):
+            schema, words = fold_case(unquote(first)), rest
+    match words:
+        case [name]:
+            value = None
+        case [name, "=" | "==", *rest] | [name, "(", *rest, ")"] if (value := _value(rest)) is not None:
+            pass
+        case _:
+            return None
+    return Pragma(schema, fold_case(unquote(name)), value) if is_name(name) else None
+
+
+def _value(words: Sequence[str]) -> str | None:
+    match words:
+        case [word] if is_name(word) or fold_case(word) in {"on", "delete", "default"}:
+            return unquote(word)
+        case [number] | ["+", number] if _NUMBER.fullmatch(number):
+            return number
+        case ["-", number] if _NUMBER.fullmatch(number):
+            return f"-{number}"
+    return None
