@@ -90,6 +90,23 @@ class SessionState:
             self._changed = in_transaction
         return ResultSet()
 
+    def set_pragmas(self, values: dict[str, bool | None]) -> None:
+        """Set boolean pragmas by name; None selects the database's default for ``foreign_keys``.
+
+        Unlike ``PRAGMA foreign_keys``, this takes effect inside a transaction too.
+        """
+        for name, value in values.items():
+            if value is None:
+                self.state.ClearField("foreign_keys")
+            else:
+                setattr(self if name == QUERY_ONLY else self.state, name, value)
+        self._changed = True
+
+    def pragmas(self) -> dict[str, bool | None]:
+        """Return the boolean pragmas in the form that ``set_pragmas`` accepts."""
+        values = {name: getattr(self.state, name) for name in CONNECTION_PRAGMAS} | {QUERY_ONLY: self.query_only}
+        return values if self.state.HasField("foreign_keys") else values | {"foreign_keys": None}
+
     def require_writable(self) -> None:
         """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``."""
         if self.query_only or self.is_read_only:
