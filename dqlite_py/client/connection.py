@@ -404,7 +404,7 @@ class Connection(ConnectionProperties):
             else:
                 query = stack.enter_context(dump.open_file_query_function(stack.enter_context(self._temporary_copy())))
             names = (dump.schema_names_matching(query, pattern) or [""]) if pattern else ()
-            yield from dump.wrap_in_transaction(dump.dump_statements(query, names))
+            yield from dump.dump_statements(query, names)
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
         """Copy a consistent snapshot of the committed database into ``target``.

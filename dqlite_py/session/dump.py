@@ -34,7 +34,7 @@ FOREIGN_KEYS_OFF: Final = "PRAGMA foreign_keys=OFF;"  # a table may precede one 
 BEGIN: Final = "BEGIN TRANSACTION;"
 COMMIT: Final = "COMMIT;"
 
-# One INSERT holds many rows, because each statement may be loaded as a transaction of its own.
+# One INSERT holds many rows, because each statement has a fixed cost when it is loaded.
 _STATEMENT_BYTES: Final = 64 << 10
 _PAGE_ROWS: Final = 1024
 _MAX_COLUMNS: Final = 2000  # SQLite's limit, which also applies to a SELECT and to VALUES
@@ -134,23 +134,10 @@ def session_query_function(session: DriverSession, run: Callable[[Any], Any]) ->
     return query
 
 
-def wrap_in_transaction(dump: Iterable[str]) -> Iterator[str]:
-    """Yield the statements of a dump between BEGIN and COMMIT, unless the dump already has its own
-    transaction.
-    """
-    lines = iter(dump)
-    first = next(lines, "")
-    if first == FOREIGN_KEYS_OFF:  # it has no effect inside a transaction
-        yield first
-        first = next(lines, "")
-    if first == BEGIN:
-        yield from chain([first], lines)
-    else:
-        yield from chain([BEGIN], [first] if first else [], lines, [COMMIT])
-
-
 def dump_statements(query: QueryFunction, names: Sequence[str] = (), *, with_dependents: bool = False) -> Iterator[str]:
     """Yield the statements that recreate a database, each with its semicolon.
+
+    They form one transaction, so a truncated dump lacks its COMMIT and loads nothing.
 
     ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. If
     ``with_dependents`` is set, tables come with their indexes and triggers, and a name that matches
@@ -163,8 +150,7 @@ def dump_statements(query: QueryFunction, names: Sequence[str] = (), *, with_dep
     needs_sqlite = not all(table.can_be_refilled for table in virtual.values())
     if needs_sqlite or any(query(_HAS_FOREIGN_KEYS, ())):
         yield FOREIGN_KEYS_OFF
-    if needs_sqlite:
-        yield BEGIN  # after these two lines, the sqlite3 shell allows writes to the schema
+    yield BEGIN  # after these two lines, the sqlite3 shell allows writes to the schema
     tables = [entry for entry in chosen if entry.kind == "table" and entry.name not in shadows]
     for entry in tables:
         yield from virtual[entry.name].dump(schema) if entry.is_virtual else _table(query, entry)
@@ -174,8 +160,7 @@ def dump_statements(query: QueryFunction, names: Sequence[str] = (), *, with_dep
     yield from (_add_semicolon(entry.sql) for entry in chosen if entry.kind != "table")
     if not names:
         yield from _statistics(query)
-    if needs_sqlite:
-        yield COMMIT
+    yield COMMIT
 
 
 def schema_names_matching(query: QueryFunction, pattern: str) -> list[str]:

@@ -306,7 +306,9 @@ def test_a_dump_recreates_the_same_database(service: FakeSql, database: str) -> 
     assert sql(service, copy, "-c", ".dump").stdout == dumped.stdout
     for table in ("drink", "words", 'odd "x" one'):
         alone = sql(service, database, "-c", f".dump '{table}'").stdout
-        assert alone.startswith("CREATE ")
+        assert alone.startswith("BEGIN TRANSACTION;\nCREATE ")
+        assert alone.endswith("\nCOMMIT;\n")
+        alone = alone.removeprefix("BEGIN TRANSACTION;\n").removesuffix("COMMIT;\n")
         assert "\nINSERT INTO " in alone
         made = alone.partition("CREATE INDEX ")[0]
         assert made in dumped.stdout

@@ -145,7 +145,7 @@ def test_a_request_that_needs_a_damaged_page_gets_the_reason(
         server.start()
         assert main(["sql", "shop", "-m", "csv", "-c", "SELECT * FROM visit", *endpoint]) == 0
         assert main(["sql", "shop", "-c", ".dump visit", *endpoint]) == 0
-        made = 'CREATE TABLE visit (day);\nINSERT INTO "visit"("day") VALUES(1);\n'
+        made = 'BEGIN TRANSACTION;\nCREATE TABLE visit (day);\nINSERT INTO "visit"("day") VALUES(1);\nCOMMIT;\n'
         assert capsys.readouterr().out == f"day\n1\n{made}"
         commands = {
             "read": ["sql", "shop", "-c", "SELECT * FROM item"],

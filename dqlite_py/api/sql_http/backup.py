@@ -135,7 +135,7 @@ def _dump_lines(query: dump.QueryFunction, tables: list[str]) -> Generator[str, 
     for name in tables:
         if name.lower() not in existing:
             raise GrpcError(Code.NOT_FOUND, f"cannot dump {name!r}: there is no such table")
-    yield from dump.wrap_in_transaction(dump.dump_statements(query, tables, with_dependents=True))
+    yield from dump.dump_statements(query, tables, with_dependents=True)
 
 
 def _next_chunk(lines: Iterator[str]) -> bytes:
