@@ -24,8 +24,8 @@ from prompt_toolkit.document import Document
 
 from dqlite_py.cli.main import main
 from dqlite_py.cli.shell import csv_import
+from dqlite_py.cli.shell.batches import MAX_BATCH_CHARACTERS
 from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS
-from dqlite_py.cli.shell.file_commands import MAX_SINGLE_REQUEST_BYTES
 from dqlite_py.cli.shell.prompt import SqlCompleter
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.client import Connection
@@ -201,7 +201,7 @@ def test_a_long_file_is_streamed_and_applied_atomically(
     service: FakeSql, database: str, tmp_path: Path, decides: bool
 ) -> None:
     rows = [f"INSERT INTO drink(name) VALUES('{'x' * 1000} {n}');\n" for n in range(400)]
-    assert sum(map(len, rows)) > MAX_SINGLE_REQUEST_BYTES
+    assert sum(map(len, rows)) > 2 * MAX_BATCH_CHARACTERS
     path = tmp_path / "long.sql"
     around = ("BEGIN;\n", "COMMIT;\n") if decides else ("", "")
     count = ("-csv", "-c", "SELECT count(*) FROM drink")
@@ -381,7 +381,7 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     assert ".import FILE TABLE" in sql(service, database, "-c", ".help").stdout
     failed = sql(service, database, "-c", f".import {path} drink")
     assert failed.returncode == 1
-    assert "0 lines were imported" in failed.stderr
+    assert "lines 2 to 5: UNIQUE constraint failed" in failed.stderr
 
 
 FORMULA_CELLS = ["=1+1", "'=1+1", "@SUM(A1)", "-cmd|' /C calc'!A0", "\t=2"]
@@ -493,7 +493,7 @@ def test_files_with_semicolons_use_decimal_commas(service: FakeSql, database: st
         assert done.stdout == "text\n"
 
 
-def test_an_interrupted_import_reports_its_row_count(
+def test_an_interrupted_import_changes_nothing(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lots = iter([Connection.executemany])
@@ -508,8 +508,8 @@ def test_an_interrupted_import_reports_its_row_count(
     path = tmp_path / "long.csv"
     path.write_text("id,name\n" + "".join(f"{n},gin {n}\n" for n in range(5, 10)))
     printed = sql(service, database, "-c", f".import {path} drink")
-    assert (printed.returncode, "2 and 4" in printed.stderr) == (1, True)
-    assert sql(service, database, "-list", "SELECT count(*) FROM drink").stdout == "4\n"
+    assert (printed.returncode, "changed nothing" in printed.stderr) == (1, True)
+    assert sql(service, database, "-list", "SELECT count(*) FROM drink").stdout == "2\n"
 
 
 def test_infinity_is_a_number_in_json(service: FakeSql, database: str) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 from dqlite_py import sqltext
 from dqlite_py.cli.shell.splitter import SingleStatement
+from dqlite_py.cli.shell.text_input import InvalidInput
 from dqlite_py.client import Connection
 from dqlite_py.session.scripts import MAX_BATCH_STATEMENTS, execute_dml
 from dqlite_py.sqltext import DML_VERBS
@@ -75,17 +76,21 @@ def batch_writes(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str | 
     consist of (line number, item) pairs.
     """
     batch, characters = WriteBatch(), 0
-    for number, text in texts:
-        joins = _only_writes(text)
-        characters += len(text)
-        if not joins or characters > MAX_BATCH_CHARACTERS or len(batch.statements) == MAX_BATCH_STATEMENTS:
-            yield from _finished(batch)
-            batch, characters = WriteBatch(), len(text) if joins else 0
-        if joins:
-            batch.line_numbers.append(number)
-            batch.statements.append(text)
-        else:
-            yield number, text
+    try:
+        for number, text in texts:
+            joins = _only_writes(text)
+            characters += len(text)
+            if not joins or characters > MAX_BATCH_CHARACTERS or len(batch.statements) == MAX_BATCH_STATEMENTS:
+                yield from _finished(batch)
+                batch, characters = WriteBatch(), len(text) if joins else 0
+            if joins:
+                batch.line_numbers.append(number)
+                batch.statements.append(text)
+            else:
+                yield number, text
+    except InvalidInput:  # the statements before the invalid line still run
+        yield from _finished(batch)
+        raise
     yield from _finished(batch)
 
 

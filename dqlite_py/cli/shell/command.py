@@ -16,7 +16,7 @@ from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS, run_dot_command
 from dqlite_py.cli.shell.formats import OUTPUT_MODES, SQLITE3_MODES, OutputStyle
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
-from dqlite_py.cli.shell.stdin import read_lines_with_pause_markers
+from dqlite_py.cli.shell.text_input import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error
 from dqlite_py.session import admin
@@ -103,11 +103,10 @@ def command(
             run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
         if shell.database and shell.connection.in_transaction:
-            click.echo(
-                "dqlite-py: the last transaction was rolled back, because the input ended without COMMIT", err=True
-            )
-    except UnicodeDecodeError as error:
-        raise click.ClickException(f"the input is not valid UTF-8 ({error.reason}): convert it to UTF-8") from None
+            message = "the last transaction was rolled back, because the input ended without COMMIT"
+            if not (at_terminal or commands):  # a truncated dump must not look like a success
+                raise click.ClickException(message)
+            click.echo(f"dqlite-py: {message}", err=True)
     except ScriptAborted as error:
         raise _explain(error.message, targets[0]) from None
     finally:

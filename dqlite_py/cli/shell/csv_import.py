@@ -8,32 +8,33 @@ from __future__ import annotations
 
 import csv
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE, getincrementaldecoder
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from io import TextIOWrapper
 from itertools import chain, islice
 from typing import Any, Final
 
 import click
 
+from dqlite_py.cli.shell.csv_numbers import (
+    ColumnNumbers,
+    Form,
+    find_ambiguous_numbers,
+    form_of,
+    normalize_decimal_comma,
+)
+from dqlite_py.cli.shell.text_input import UTF_8, InvalidInput, detect_file_encoding, read_file_lines
+
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 MAX_TITLE_LINES: Final = 3  # an error within these lines may be caused by a title
 SNIFFED_LINES: Final = 100  # to detect the separator
-WORKBOOK_MAGICS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, and of .xls
-SQLITE_MAGIC: Final = b"SQLite format 3"
-UTF_8: Final = "utf-8-sig"  # with or without a byte order mark
 MAX_CELL_CHARACTERS: Final = 64 << 20  # a longer cell indicates an unclosed quote
-# Follows the last line, and is a cell of its own unless a quote is open.
-END_SENTINEL: Final = "\0end"
-# Only numbers that survive a round trip through SQLite: not 007, +49, 1_000 or too many digits.
-INTEGER_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d{0,17})")
-REAL_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][-+]?\d{1,2})?")
-MAX_REAL_DIGITS: Final = 15
-# A number such as 1.234,50.
-DECIMAL_COMMA_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+")
+OFTEN_UNQUOTED: Final = "\t|"  # many programs write files with these separators without any quoting
+QUOTE_REMEDY: Final = "check for an unclosed quote. To keep a quote as text, double it and put its cell in quotes"
 NUMERIC_TYPE_PATTERN: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNORECASE)
+# The declared types in which SQLite leaves text as it is. All others, even DATE, convert numbers.
+TEXT_AFFINITY_PATTERN: Final = re.compile(r"(?!.*INT)(?:.*(?:CHAR|CLOB|TEXT|BLOB)|\Z)", re.IGNORECASE)
+REAL_AFFINITY_PATTERN: Final = re.compile(r"(?!.*INT).*(?:REAL|FLOA|DOUB)", re.IGNORECASE)
 # Text that a spreadsheet would run as a formula. Numbers and names such as @ann do not match.
 FORMULA_PATTERN: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
 NEEDS_FORMULA_ESCAPE: Final = re.compile(f"'*{FORMULA_PATTERN}")
@@ -63,52 +64,73 @@ class CsvFile:
     separator: str
     column_names: list[str]
     has_heading: bool
-    column_types: list[str] = field(default_factory=list)  # inferred, for creating a table
-    short_line_count: int = 0  # lines with fewer cells than there are columns
+    column_types: list[str] = field(default_factory=list)  # the table's, or else inferred
+    notes: list[str] = field(default_factory=list)  # about particular lines
 
-    def rows(self, on_progress: Callable[[int], Any] = lambda _: None) -> Iterator[list[str]]:
-        """Yield each data row of the file as a list of cells, skipping the header row.
+    def rows(self, on_progress: Callable[[int], Any] = lambda _: None) -> Iterator[tuple[int, list[str]]]:
+        """Yield the line number and the cells of each data row, skipping the header row.
 
         ``on_progress`` is called with the current byte offset in the file.
         """
         lines = _lines(self.path, self.encoding, self.separator, on_progress)
-        for cells in islice(lines, int(self.has_heading), None):
+        for number, cells in islice(lines, int(self.has_heading), None):
             # Skip blank lines.
             if len(cells) > 1 or len(self.column_names) == 1 or cells[0].strip():
-                yield cells
+                yield number, cells
+
+    def values(self, on_progress: Callable[[int], Any]) -> Iterator[tuple[int, list[str | None]]]:
+        """Like ``rows``, but with one value for each column. An empty cell in a numeric column becomes NULL."""
+        numeric = [NUMERIC_TYPE_PATTERN.search(one) is not None for one in self.column_types]
+        for number, row in self.rows(on_progress):
+            cells = row[: len(numeric)] + [""] * (len(numeric) - len(row))
+            values = [
+                None
+                if is_number and not cell.strip()
+                else unescape_formula(normalize_decimal_comma(cell, self.separator) if is_number else cell)
+                for cell, is_number in zip(cells, numeric, strict=True)
+            ]
+            yield number, values
 
     @property
     def unusual_format_notes(self) -> list[str]:
         """Notes for the user about anything unusual in the file's format."""
         remarks = [] if self.separator == "," else [f"separated by {SEPARATORS[self.separator]}"]
-        if not self.encoding.startswith("utf-8"):
+        if self.encoding != UTF_8:
             remarks.append(f"in {self.encoding}")
         if not self.has_heading:
             remarks.append("no header row")
-        if self.short_line_count:
-            remarks.append(f"{self.short_line_count} of them had fewer cells than the table has columns")
-        return remarks
+        return remarks + self.notes
 
 
-def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
+def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
     """Scan a CSV file to detect its format and column types, and validate it.
 
-    ``columns`` are the column names of the target table, or empty if the table will be created.
-    Raises ClickException, with the line number, if the file cannot be imported.
+    ``columns`` maps the columns of the target table to their types, and is empty if the table will
+    be created. Raises ClickException, with the line number, if the file cannot be imported.
     """
-    with open(path, "rb") as file:
-        prefix = file.read(len(SQLITE_MAGIC))
-    if prefix.startswith(WORKBOOK_MAGICS):
-        raise click.ClickException(f"{path} is a spreadsheet workbook: export it as CSV first")
-    reject_sqlite_database_file(path, prefix)
+    try:
+        sheet = _detect_format(path, list(columns))
+        declared = {name.lower(): kind for name, kind in columns.items()}
+        for name, numbers in zip(sheet.column_names, _scan_columns(sheet), strict=True):
+            if columns:
+                _require_exact_numbers(numbers, name, declared[name.lower()])
+            elif numbers.ambiguous and Form.TEXT not in numbers.examples:
+                number, text = numbers.ambiguous
+                sheet.notes.append(f"{name!r} stays text, because {text} in line {number} is ambiguous")
+            sheet.column_types.append(declared[name.lower()] if columns else numbers.sql_type(sheet.separator))
+    except InvalidInput as error:
+        raise click.ClickException(f"{path}: {error}") from None
+    return sheet
+
+
+def _detect_format(path: str, columns: Sequence[str]) -> CsvFile:
     encoding = detect_file_encoding(path)
     separator = max(SEPARATORS, key=lambda one: _separator_score(path, encoding, one))
-    first = next(_lines(path, encoding, separator), None)
-    if first is None:
+    _, first = next(_lines(path, encoding, separator), (0, []))
+    if not first:
         raise click.ClickException(f"{path} is empty")
-    first = [unescape_formula(cell) for cell in first]
-    has_heading = _is_heading(path, [normalize_decimal_comma(cell, separator) for cell in first], columns)
-    first = [cell.strip() for cell in first]
+    first = [unescape_formula(cell).strip() for cell in first]
+    has_heading = _is_heading(path, first, columns)
     names = first if has_heading else list(columns) or [f"column{n + 1}" for n in range(len(first))]
     while has_heading and names and not names[-1]:  # separators at the end of each line
         names = names[:-1]
@@ -119,121 +141,62 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
             remedy = "" if columns else ". If the file has no header row, create the table first"
             why = f"the header row has two columns named {name!r}: rename one{remedy}"
             raise click.ClickException(f"{path}: {why}")
-    sheet = CsvFile(path, encoding, separator, names, has_heading)
-    sheet.column_types = _infer_types(sheet)
-    return sheet
-
-
-def reject_sqlite_database_file(path: str, prefix: bytes) -> None:
-    """Raise ClickException if a file that should contain text is a SQLite database.
-
-    ``prefix`` holds the file's first bytes.
-    """
-    if prefix.startswith(SQLITE_MAGIC):
-        raise click.ClickException(f"{path} is a SQLite database: load it with .restore FILE")
-
-
-def normalize_decimal_comma(cell: str, separator: str) -> str:
-    """Convert a number with a decimal comma, such as 1.234,50, to the form 1234.50.
-
-    This applies only if the CSV ``separator`` is a semicolon. Any other cell is returned unchanged.
-    """
-    is_number = separator == ";" and DECIMAL_COMMA_PATTERN.fullmatch(cell.strip())
-    return cell.replace(".", "").replace(",", ".") if is_number else cell
-
-
-def coerce_rows(rows: Iterator[list[str]], types: Sequence[str], separator: str) -> Iterator[list[str | None]]:
-    """Yield CSV rows converted for insertion into a table with the column types ``types``.
-
-    Each row is padded or truncated to the number of columns. An empty cell in a numeric column
-    becomes NULL.
-    """
-    numeric = [NUMERIC_TYPE_PATTERN.search(one) is not None for one in types]
-    for row in rows:
-        cells = row[: len(types)] + [""] * (len(types) - len(row))
-        yield [
-            None
-            if is_number and not cell.strip()
-            else unescape_formula(normalize_decimal_comma(cell, separator) if is_number else cell)
-            for cell, is_number in zip(cells, numeric, strict=True)
-        ]
-
-
-def detect_file_encoding(path: str) -> str:
-    """Return the text encoding of a file: UTF-16, UTF-8, or else Windows-1252."""
-    with open(path, "rb") as file:
-        prefix = file.read(1 << 10)
-        if (encoding := detect_encoding_from_prefix(prefix)) != UTF_8:
-            return encoding
-        decode = getincrementaldecoder("utf-8")().decode
-        try:
-            decode(prefix)
-            while chunk := file.read(1 << 20):
-                decode(chunk)
-            decode(b"", final=True)
-        except UnicodeDecodeError:
-            return "cp1252"  # older spreadsheets
-    return UTF_8
-
-
-def detect_encoding_from_prefix(prefix: bytes) -> str:
-    """Return the text encoding that a file's first bytes indicate: UTF-16, or else UTF-8."""
-    if prefix.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return "utf-16"
-    # In UTF-16, every second byte of Latin text is zero. A single zero byte proves nothing.
-    for encoding, place in (("utf-16-le", 1), ("utf-16-be", 0)):
-        if 2 * prefix[place::2].count(0) > len(prefix[place::2]) > 0:
-            return encoding
-    return UTF_8
+        if columns and not name:
+            raise click.ClickException(f"{path}: column {at + 1} has no name in the header row")
+    return CsvFile(path, encoding, separator, names, has_heading)
 
 
 def _lines(
     path: str, encoding: str, separator: str, on_progress: Callable[[int], Any] = lambda _: None
-) -> Iterator[list[str]]:
-    """Parse the CSV file ``path``, and yield each non-empty row as a list of cells."""
+) -> Iterator[tuple[int, list[str]]]:
+    """Parse a CSV file, and yield the line number and the cells of each non-empty row. Raises InvalidInput."""
     csv.field_size_limit(MAX_CELL_CHARACTERS)
-    with open(path, "rb") as raw, TextIOWrapper(raw, encoding, newline="") as text:
-        above = len(re.findall(r"\Asep=.\s*\Z", text.readline()))  # Excel's separator hint
-        if not above:
-            text.seek(0)
-        reader = csv.reader(chain(text, [END_SENTINEL]), delimiter=separator)
-        begun = above + 1
+    with open(path, "rb") as file:
+        lines = read_file_lines(file, encoding)
+        first = next(lines, "")
+        is_hint = re.fullmatch(r"sep=.\s*", first)  # Excel's separator hint
+        reader = csv.reader(chain(["" if is_hint else first], lines), delimiter=separator, strict=True)
+        number = 1
         try:
             for cells in reader:
-                if cells == [END_SENTINEL]:
-                    return
-                if cells and cells[-1].endswith(END_SENTINEL):
-                    raise csv.Error("the file ends inside a quoted cell")
+                if separator in OFTEN_UNQUOTED and reader.line_num > number and _may_hide_rows(cells, separator):
+                    raise csv.Error(f"a quoted cell runs to line {reader.line_num} and seems to contain other rows")
                 if any(cells):
-                    on_progress(raw.tell())
-                    yield cells
-                begun = above + reader.line_num + 1
+                    on_progress(file.tell())
+                    yield number, cells
+                number = reader.line_num + 1
         except csv.Error as error:
-            where = f"{path}: line {begun}"
-            raise click.ClickException(f"{where}: {error}; check for an unclosed quote") from None
+            reason = str(error).replace("\t", "\\t")
+            raise InvalidInput(number, f"{reason}; {QUOTE_REMEDY}") from None
 
 
-def _separator_score(path: str, encoding: str, separator: str) -> tuple[int, int]:
+def _may_hide_rows(cells: Sequence[str], separator: str) -> bool:
+    return any(separator in cell and ("\n" in cell or "\r" in cell) for cell in cells)
+
+
+def _separator_score(path: str, encoding: str, separator: str) -> tuple[int, bool, int]:
     """Score how well ``separator`` splits the first lines of a CSV file; higher is better.
 
-    The score is a pair: the number of lines with as many cells as the first line, and the number of
-    cells in the first line.
+    The score consists of the number of lines with as many cells as the first line, whether the
+    separator leaves a number with a decimal comma intact, and the number of cells in the first line.
     """
     widths: list[int] = []
-    with suppress(click.ClickException):  # the wrong separator can make a quote look unclosed
-        for cells in islice(_lines(path, encoding, separator), SNIFFED_LINES):
-            widths.append(len(cells))  # noqa: PERF401 - those before the error count
+    has_decimal_comma = False
+    with suppress(InvalidInput):  # the wrong separator can make a quote look unclosed
+        for _, cells in islice(_lines(path, encoding, separator), SNIFFED_LINES):
+            widths.append(len(cells))
+            has_decimal_comma |= any(form_of(cell) in {Form.COMMA, Form.COMMA_OR_THOUSANDS} for cell in cells)
     if not widths or widths[0] == 1:
-        return 0, 0
-    return widths.count(widths[0]), widths[0]
+        return 0, False, 0
+    return widths.count(widths[0]), has_decimal_comma, widths[0]
 
 
 def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool:
     if not columns:
-        return not any(REAL_PATTERN.fullmatch(cell.strip()) for cell in first)
+        return all(form_of(cell) is Form.TEXT for cell in first)
     known = {name.lower() for name in columns}
     named = [cell for cell in first if cell]
-    strange = [cell for cell in named if cell.strip().lower() not in known]
+    strange = [cell for cell in named if cell.lower() not in known]
     if not strange:
         return True
     if len(strange) < len(named) or len(first) != len(columns):
@@ -241,35 +204,39 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
     return False
 
 
-def _infer_types(sheet: CsvFile) -> list[str]:
-    """Return the SQL type of each column of a CSV file: INTEGER, REAL or TEXT.
-
-    Raises ClickException if a row has more cells than there are columns.
-    """
+def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
+    """Classify the cells of each column, and note short rows. Raises InvalidInput if a row is too long."""
     width = len(sheet.column_names)
-    integers, reals, seen = [True] * width, [True] * width, [False] * width
-    # The decimal separators seen in each column.
-    marks: list[set[str]] = [set() for _ in range(width)]
-    for number, cells in enumerate(sheet.rows(), 1):
+    columns = [ColumnNumbers() for _ in range(width)]
+    short_rows = first_short_line = 0
+    for row_number, (number, cells) in enumerate(sheet.rows(), 1):
         if any(cells[width:]):
-            where = f"{sheet.path}: row {number}"
-            why = f"{where} has {len(cells)} cells, but there are {width} columns"
-            if number <= MAX_TITLE_LINES:
+            why = f"row {row_number} has {len(cells)} cells, but there are {width} columns"
+            if row_number <= MAX_TITLE_LINES:
                 why += ". The header row must be the first line: remove any title above it"
-            raise click.ClickException(why)
-        sheet.short_line_count += len(cells) < width
-        for at, cell in enumerate(cells[:width]):
-            if reals[at] and (cell := cell.strip()):
-                marks[at].add("," if "," in cell else "." if "." in cell else "")
-                cell = normalize_decimal_comma(cell, sheet.separator)
-                seen[at] = True
-                digits = sum(map(str.isdigit, cell))
-                integers[at] = integers[at] and INTEGER_PATTERN.fullmatch(cell) is not None
-                reals[at] = integers[at] or (
-                    REAL_PATTERN.fullmatch(cell) is not None
-                    and digits <= MAX_REAL_DIGITS
-                    # Next to 1,50, the dot in 2.500 may mark thousands.
-                    and not marks[at] >= {",", "."}
-                )
-    kinds = zip(seen, integers, reals, strict=True)
-    return ["TEXT" if not (some and real) else "INTEGER" if integer else "REAL" for some, integer, real in kinds]
+            raise InvalidInput(number, why)
+        if len(cells) < width:
+            short_rows, first_short_line = short_rows + 1, first_short_line or number
+        for column, cell in zip(columns, cells, strict=False):
+            column.add(number, cell)
+    if short_rows:
+        sheet.notes.append(
+            f"{short_rows} of them had fewer cells than the table has columns, first in line {first_short_line}"
+        )
+    find_ambiguous_numbers(columns, sheet.separator)
+    return columns
+
+
+def _require_exact_numbers(numbers: ColumnNumbers, name: str, declared_type: str) -> None:
+    """Raise InvalidInput if an existing column might store another number than the file means."""
+    if TEXT_AFFINITY_PATTERN.match(declared_type):
+        return
+    if numbers.ambiguous:
+        number, text = numbers.ambiguous
+        raise InvalidInput(
+            number,
+            f"{text} in the column {name!r} is ambiguous, because its mark may separate decimals or thousands. "
+            "Export the file without thousands separators and with another number of decimals, or use a TEXT column",
+        )
+    if (huge := numbers.examples.get(Form.HUGE_INTEGER)) and not REAL_AFFINITY_PATTERN.match(declared_type):
+        raise InvalidInput(huge.line_number, f"{huge.text} would lose digits in the column {name!r}: use a TEXT column")

@@ -1,6 +1,6 @@
 """The registry of the shell's dot commands, and most of their implementations.
 
-The commands that import or export data are in ``file_commands``.
+The commands that import or export data are in ``file_commands`` and ``sql_file``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from dqlite_py.cli.shell.file_commands import (
     dump_database,
     import_csv,
     restore_database,
-    run_sql_file,
 )
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
+from dqlite_py.cli.shell.sql_file import run_sql_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, ShellQuit, SqlShell
 from dqlite_py.cli.suggestions import SQLITE3_DOT_ALIASES, closest_match
 from dqlite_py.client import Connection, OperationalError

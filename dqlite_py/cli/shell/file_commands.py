@@ -1,4 +1,4 @@
-"""The dot commands that transfer data: .backup, .dump, .restore, .read and .import."""
+"""The dot commands that transfer data: .backup, .dump, .restore and .import."""
 
 from __future__ import annotations
 
@@ -11,21 +11,15 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.progress import progress_bar
-from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
-from dqlite_py.cli.shell.csv_import import (
-    SQLITE_MAGIC,
-    coerce_rows,
-    detect_file_encoding,
-    inspect_csv,
-    reject_sqlite_database_file,
-)
-from dqlite_py.cli.shell.splitter import TRANSACTION_VERBS, leading_statements, split_input
+from dqlite_py.cli.shell.csv_import import inspect_csv
+from dqlite_py.cli.shell.file_transaction import apply_atomically
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
-from dqlite_py.client import Connection, Error
+from dqlite_py.cli.shell.text_input import SQLITE_MAGIC
+from dqlite_py.client import Error
 from dqlite_py.session import admin, backup
 from dqlite_py.session import dump as dumps
 from dqlite_py.session.transport import run_blocking
-from dqlite_py.sqltext import analyze, quote_identifier
+from dqlite_py.sqltext import quote_identifier
 from dqlite_py.system.disk import atomic_write
 from dqlite_py.system.escaping import escape_controls
 
@@ -34,8 +28,7 @@ TABLES_QUERY = """
     AND name NOT LIKE 'sqlite~_%' ESCAPE '~' AND name NOT LIKE '~_dqlite~_%' ESCAPE '~'
     AND name LIKE ?1 ORDER BY name
 """
-IMPORT_BATCH_ROWS = 2000  # per transaction
-MAX_SINGLE_REQUEST_BYTES: Final = 256 << 10  # a file up to this size is run in one request
+IMPORT_BATCH_ROWS: Final = 2000  # in memory at a time
 
 
 def _progress(shell: SqlShell, length: int, label: str) -> Any:
@@ -105,92 +98,32 @@ def restore_database(shell: SqlShell, path: str) -> None:
         raise
 
 
-def run_sql_file(shell: SqlShell, path: str) -> None:
-    """Run the statements of an SQL file as one transaction, streaming them if the file is large.
-
-    If the file contains BEGIN, COMMIT or SAVEPOINT, the shell adds no transaction of its own.
-    """
-    with open(path, "rb") as raw:
-        reject_sqlite_database_file(path, raw.read(len(SQLITE_MAGIC)))
-    encoding = detect_file_encoding(path)
-    with open(path, encoding=encoding) as file:
-        begins = leading_statements(split_input(file), MAX_SINGLE_REQUEST_BYTES) if shell.has_pending_database else ""
-    try:
-        shell.dry_run_before_creating_database(begins)
-    except Error as error:
-        raise click.ClickException(f"{path}: {error}") from None
-    connection = shell.connection
-    with open(path, encoding=encoding) as file:
-        if os.path.getsize(path) <= MAX_SINGLE_REQUEST_BYTES:
-            try:
-                connection.executescript(file.read())
-            except Error as error:
-                raise click.ClickException(f"{path}: {error}") from None
-            return
-        has_own_transactions = any(analyze(text).verb in TRANSACTION_VERBS for _, text in split_input(file))
-    if connection.in_transaction:
-        connection.commit()
-    with open(path, encoding=encoding) as file:
-        try:
-            for number, text in batch_writes(split_input(file)):
-                what = analyze(text.statements[0] if isinstance(text, WriteBatch) else text).verb
-                if not (has_own_transactions or connection.in_transaction or what in {"", "PRAGMA"}):
-                    connection.execute("BEGIN IMMEDIATE")
-                if what:
-                    _run_from_file(path, number, text, connection)
-            connection.commit()
-        except BaseException:
-            connection.rollback()
-            raise
-
-
-def _run_from_file(path: str, number: int, work: str | WriteBatch, connection: Connection) -> None:
-    """Run statements from a file. Raises ClickException with the line number."""
-    try:
-        if isinstance(work, WriteBatch):
-            work.run(connection)
-        else:
-            connection.execute(work).close()
-    except Error as error:
-        raise click.ClickException(f"{path}, {format_error_location(number, work)}: {error}") from None
-
-
 def import_csv(shell: SqlShell, path: str, table: str) -> None:
-    """Insert the lines of a CSV file into a table, and create the table if it does not exist.
+    """Insert the rows of a CSV file into a table, and create the table if it does not exist.
 
-    See ``csv_import`` for the accepted formats. Every 2,000 lines form one transaction, so other
-    clients can write in between. After an error, prints how many lines were imported.
+    See ``csv_import`` for the accepted formats. The import is atomic, and runs inside the open
+    transaction if there is one.
     """
     known: dict[str, str] = {}
     if not shell.has_pending_database:
-        column_info = shell.connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,))
-        known = dict(column_info)
-    csv_file = inspect_csv(path, list(known))
-    connection, done = shell.connection, 0
-    types = {name.lower(): kind for name, kind in known.items()}
-    if not known:
-        types = dict(zip(map(str.lower, csv_file.column_names), csv_file.column_types, strict=True))
-        made = ", ".join(f"{quote_identifier(name)} {types[name.lower()]}" for name in csv_file.column_names)
-        connection.execute(f"CREATE TABLE {quote_identifier(table)} ({made})")
-    columns = ", ".join(map(quote_identifier, csv_file.column_names))
-    marks = ", ".join("?" * len(csv_file.column_names))
-    insert = f"INSERT INTO {quote_identifier(table)} ({columns}) VALUES ({marks})"  # noqa: S608
-    with _progress(shell, os.path.getsize(path), "imported") as bar:
-        read = csv_file.rows(lambda position: bar.update(position - bar.pos))
-        rows = coerce_rows(read, [types[name.lower()] for name in csv_file.column_names], csv_file.separator)
-        try:
-            for batch in iter(lambda: list(islice(rows, IMPORT_BATCH_ROWS)), []):
-                connection.executemany(insert, batch)
-                done += len(batch)
-        except KeyboardInterrupt:
-            click.echo(f"between {done} and {done + IMPORT_BATCH_ROWS} lines were imported", err=True)
-            raise
-        except Exception:
-            click.echo(f"{done} lines were imported before this error:", err=True)
-            raise
-    remarks = (
-        csv_file.unusual_format_notes
-        if known
-        else [*csv_file.unusual_format_notes, f"created the table with columns {made}"]
-    )
+        known = dict(shell.connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,)))
+    csv_file = inspect_csv(path, known)
+    connection, done, remarks = shell.connection, 0, csv_file.unusual_format_notes
+    columns = list(map(quote_identifier, csv_file.column_names))
+    marks = ", ".join("?" * len(columns))
+    insert = f"INSERT INTO {quote_identifier(table)} ({', '.join(columns)}) VALUES ({marks})"  # noqa: S608
+    with apply_atomically(connection, path) as transaction, _progress(shell, os.path.getsize(path), "imported") as bar:
+        transaction.begin()
+        if not known:
+            made = ", ".join(map(" ".join, zip(columns, csv_file.column_types, strict=True)))
+            connection.execute(f"CREATE TABLE {quote_identifier(table)} ({made})")
+            remarks.append(f"created the table with columns {made}")
+        rows = csv_file.values(lambda position: bar.update(position - bar.pos))
+        while batch := list(islice(rows, IMPORT_BATCH_ROWS)):
+            try:
+                connection.executemany(insert, [values for _, values in batch])
+            except Error:
+                transaction.failed_lines = f"lines {batch[0][0]} to {batch[-1][0]}"
+                raise
+            done += len(batch)
     click.echo(escape_controls("; ".join([f"{done} lines imported", *remarks])), err=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from dqlite_py import sqltext
+from dqlite_py.cli.shell.text_input import INPUT_PAUSE, InvalidInput
 from dqlite_py.session.session_state import CONNECTION_PRAGMAS
 from dqlite_py.sqltext import splitting
 
@@ -47,9 +48,6 @@ def leading_statements(texts: Iterable[tuple[int, str]], characters: int) -> str
     return "".join(taken)
 
 
-INPUT_PAUSE: Final = ""
-"""Takes the place of a line when input stalls, so that buffered statements run immediately."""
-
 CLOSING_DELIMITERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
 _SPACE: Final = re.compile(r"\s*+\Z")
 
@@ -58,20 +56,47 @@ class SingleStatement(str):
     """A string that the SQL shell treats as exactly one SQL statement, never as a dot command."""
 
 
-def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+def split_input(lines: Iterable[str], *, refuses_truncation: bool = False) -> Iterator[tuple[int, str]]:
     """Split input lines into dot commands and SQL statements, and yield each with its line number.
 
     ``lines`` may contain the marker INPUT_PAUSE, which means that no more input is available yet.
-    The marker is yielded unchanged.
+    The marker is yielded unchanged. Raises InvalidInput for a null character, and with
+    ``refuses_truncation`` if the input seems to end inside a statement or comment.
+
+    The input's own line ends become LF, as in the sqlite3 shell. Any other carriage return in a
+    string is data, and is kept.
     """
     splitter, number = _Splitter(), 0
     for line in lines:
         number += line != INPUT_PAUSE
-        if line == INPUT_PAUSE or (splitter.is_idle and line.lstrip().startswith(".")):
+        if "\0" in line:
+            raise InvalidInput(number, "SQL cannot contain a null character. In a string, write it as char(0)")
+        if line == INPUT_PAUSE or (splitter.is_idle and not splitter.closer and line.lstrip().startswith(".")):
             yield number, line
         else:
             yield from splitter.feed(number, line)
-    yield from splitter.take()
+    last = list(splitter.take())
+    if refuses_truncation and (splitter.closer or (last and _may_be_truncated(last[0][1]))):
+        raise InvalidInput(
+            last[0][0] if last else number,
+            "the file ends inside a statement or comment. If it is not truncated, end it with a semicolon or */",
+        )
+    yield from last
+
+
+def _may_be_truncated(last: str) -> bool:
+    """Return whether a file's last statement, which has no semicolon, must be refused.
+
+    People omit the last semicolon, so a statement on a complete line is accepted, unless it changes
+    rows and a WHERE clause could have followed.
+    """
+    verb = sqltext.analyze(last).verb
+    if verb == "COMMIT":
+        return False
+    if not last.rstrip(" \t").endswith("\n"):
+        return True
+    *_, final_token = sqltext.token_texts(last)
+    return verb in sqltext.DML_VERBS and not (verb in sqltext.INSERT_VERBS and final_token == ")")  # noqa: S105
 
 
 class _Splitter:
@@ -79,7 +104,8 @@ class _Splitter:
 
     def __init__(self) -> None:
         self._first_line = 0
-        self._closer = ""  # of the string, name or comment in which the last line ended
+        self.closer = ""  # of the string, name or comment in which the last line ended
+        self._line_end = "\n"  # of the last line that ended outside of a string
         self._parts: list[str] = []  # the text since the last semicolon
         self._trigger: list[str] = []  # the text before it, if that is an unfinished trigger
 
@@ -89,8 +115,14 @@ class _Splitter:
 
     def feed(self, number: int, line: str) -> Iterator[tuple[int, str]]:
         """Yield the statements that end in ``line``."""
-        start = 0
-        for end in self._semicolons(line):
+        if self.is_idle and self.closer:  # a comment between statements belongs to neither
+            _, closer, line = line.partition(self.closer)
+            self.closer = "" if closer else self.closer
+        start, semicolons = 0, list(self._semicolons(line))
+        if self.closer in {"", "*/"} and line.endswith(("\n", "\r")):
+            self._line_end = "\r\n" if line.endswith("\r\n") else line[-1]
+            line = line.removesuffix(self._line_end) + "\n"
+        for end in semicolons:
             self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
             start += len(self._parts[-1])
             part, self._parts = "".join(self._parts), []
@@ -99,7 +131,7 @@ class _Splitter:
             if ends:
                 yield from self.take()
         rest = line[start:]
-        if not self.is_idle or self._closer or not sqltext.is_empty(rest):
+        if not self.is_idle or not sqltext.is_empty(rest):
             self._add(number, rest)
 
     def take(self) -> Iterator[tuple[int, str]]:
@@ -110,7 +142,7 @@ class _Splitter:
         text = "".join(self._trigger + self._parts)
         self._parts, self._trigger = [], []
         if not sqltext.is_empty(text.rstrip()):
-            yield self._first_line, SingleStatement(text)
+            yield self._first_line, SingleStatement(text.replace(self._line_end, "\n"))
 
     def _add(self, number: int, text: str) -> None:
         if self.is_idle:
@@ -121,17 +153,17 @@ class _Splitter:
         """Yield the offset after each semicolon outside of strings, names and comments."""
         at = 0
         while True:
-            if self._closer:  # a doubled quote closes the string, and opens the next one
-                end = line.find(self._closer, at)
+            if self.closer:  # a doubled quote closes the string, and opens the next one
+                end = line.find(self.closer, at)
                 if end < 0:
                     return
-                at, self._closer = end + len(self._closer), ""
+                at, self.closer = end + len(self.closer), ""
             plain = splitting.BEFORE_SEMICOLON.match(line, at)
             assert plain is not None, "the pattern matches the empty string"
             at = plain.end()
             if at == len(line):
                 return
-            self._closer = CLOSING_DELIMITERS.get(line[at], "")
-            at += len(self._closer) or 1
-            if not self._closer:
+            self.closer = CLOSING_DELIMITERS.get(line[at], "")
+            at += len(self.closer) or 1
+            if not self.closer:
                 yield at

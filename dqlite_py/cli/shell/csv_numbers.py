@@ -1,0 +1,119 @@
+"""The numbers in a CSV file: which cells are numbers, and which could be read in two ways.
+
+2.500 is 2.5 in English and 2500 in German, and 2,500 is the reverse. Such a cell counts as a number
+only if the rest of the file shows that its mark is a decimal mark.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+MAX_REAL_DIGITS: Final = 15  # a float preserves this many
+
+
+class Form(Enum):
+    """The way in which a cell is written."""
+
+    INTEGER = auto()
+    LONG_INTEGER = auto()  # fits into an integer, but not into a float
+    HUGE_INTEGER = auto()  # fits into neither
+    POINT_OR_THOUSANDS = auto()  # 2.125
+    PADDED_POINT_OR_THOUSANDS = auto()  # 2.500
+    COMMA_OR_THOUSANDS = auto()  # 2,500
+    POINT = auto()  # 2.5, 0.125 or 1e-05
+    COMMA = auto()  # 2,5 or 1.234,50
+    THOUSANDS = auto()  # 1.234.567
+    TEXT = auto()  # includes 007, +49 and 12E3, which would not survive as numbers
+
+
+_WHOLE: Final = "(?:0|[1-9][0-9]*)"
+_GROUP: Final = "[1-9][0-9]{0,2}"
+_PATTERNS: Final = {
+    Form.INTEGER: f"-?(?:0|[1-9][0-9]{{0,{MAX_REAL_DIGITS - 1}}})",
+    Form.LONG_INTEGER: f"-?{_WHOLE}",
+    Form.PADDED_POINT_OR_THOUSANDS: rf"[-+]?{_GROUP}\.[0-9]{{2}}0",
+    Form.POINT_OR_THOUSANDS: rf"[-+]?{_GROUP}\.[0-9]{{3}}",
+    Form.COMMA_OR_THOUSANDS: f"-?{_GROUP},[0-9]{{3}}",
+    Form.POINT: rf"-?{_WHOLE}(?:\.[0-9]+(?:[eE][-+]?[0-9]{{1,2}})?|[eE][-+][0-9]{{1,2}})",
+    Form.COMMA: rf"-?(?:{_WHOLE}|{_GROUP}(?:\.[0-9]{{3}})+),[0-9]+",
+    Form.THOUSANDS: rf"-?{_GROUP}(?:\.[0-9]{{3}}){{2}}",
+}
+_ANY_FORM: Final = re.compile("|".join(f"(?P<{form.name}>{pattern})" for form, pattern in _PATTERNS.items()))
+_DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_OR_THOUSANDS})
+_COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
+
+
+class Example(NamedTuple):
+    """The first cell of some form in a column."""
+
+    line_number: int
+    text: str
+
+
+def form_of(cell: str) -> Form:
+    """Return the form of a cell that has no surrounding white space."""
+    match = _ANY_FORM.fullmatch(cell)
+    form = Form[match.lastgroup] if match and match.lastgroup else Form.TEXT
+    if form is Form.LONG_INTEGER and (len(cell) > 20 or not -(1 << 63) <= int(cell) < 1 << 63):
+        return Form.HUGE_INTEGER
+    return form
+
+
+class ColumnNumbers:
+    """The forms of the cells in one column, from which its type follows."""
+
+    def __init__(self) -> None:
+        self.examples: dict[Form, Example] = {}
+        self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
+        self._loses_text_as_real = False
+
+    def add(self, line_number: int, cell: str) -> None:
+        """Record a cell of the column."""
+        if cell := cell.strip():
+            form = form_of(cell)
+            if form not in self.examples:
+                self.examples[form] = Example(line_number, cell)
+            if form is not Form.TEXT and (len(cell) > MAX_REAL_DIGITS or cell[0] == "+"):
+                self._loses_text_as_real |= cell[0] == "+" or sum(map(str.isdigit, cell)) > MAX_REAL_DIGITS
+
+    def sql_type(self, separator: str) -> str:
+        """Return INTEGER or REAL if that type preserves every value of the column, and else TEXT."""
+        forms = self.examples.keys()
+        if not forms or self.ambiguous:
+            return "TEXT"
+        if forms <= {Form.INTEGER, Form.LONG_INTEGER}:
+            return "INTEGER"
+        is_real = forms <= {Form.INTEGER, Form.POINT, *_DOUBTFUL_POINTS} or (
+            separator == ";" and forms <= {Form.INTEGER, *_COMMAS}
+        )
+        return "REAL" if is_real and not self._loses_text_as_real else "TEXT"
+
+
+def find_ambiguous_numbers(columns: Sequence[ColumnNumbers], separator: str) -> None:
+    """Set ``ambiguous`` in each column that has a number whose mark may separate thousands."""
+    continental = {Form.COMMA, Form.THOUSANDS}
+    in_file = {form for column in columns for form in column.examples}
+    for column in columns:
+        forms = column.examples.keys()
+        # A program that writes 2.5 as 2.500 does not write 750 without decimals.
+        is_uneven = forms >= {Form.INTEGER, Form.PADDED_POINT_OR_THOUSANDS}
+        is_suspect = separator == ";" or is_uneven or bool(in_file & continental)
+        doubtful: set[Form] = set()
+        if forms & continental or (is_suspect and Form.POINT not in forms):
+            doubtful |= _DOUBTFUL_POINTS
+        has_decimal_commas = Form.COMMA in forms or (Form.COMMA in in_file and Form.POINT not in in_file)
+        if separator == ";" and (Form.POINT in forms or not has_decimal_commas):
+            doubtful.add(Form.COMMA_OR_THOUSANDS)
+        column.ambiguous = min((column.examples[form] for form in doubtful & forms), default=None)
+
+
+def normalize_decimal_comma(cell: str, separator: str) -> str:
+    """Convert a number with a decimal comma, such as 1.234,50, to the form 1234.50.
+
+    This applies only if the CSV ``separator`` is a semicolon. Any other cell is returned unchanged.
+    """
+    is_number = separator == ";" and "," in cell and form_of(cell.strip()) in _COMMAS
+    return cell.replace(".", "").replace(",", ".") if is_number else cell

@@ -1,0 +1,91 @@
+"""The CSV reader keeps an ambiguous number, quote or encoding as it is, or refuses it with its line."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+import pytest
+
+from dqlite_py.cli.shell.csv_import import inspect_csv
+
+
+def second_column(directory: Path, content: str | bytes, declared: str = "") -> tuple[str, list[str | None]]:
+    """Return the type and the values of a file's column ``b``, for a new table unless ``declared`` is given."""
+    path = directory / "sheet.csv"
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    sheet = inspect_csv(str(path), {"a": "TEXT", "b": declared} if declared else {})
+    return sheet.column_types[1], [values[1] for _, values in sheet.values(lambda _: None)]
+
+
+@pytest.mark.parametrize(
+    ("content", "values"),
+    [
+        ("a,b\nx,2.500\ny,1.125\n", ["2.500", "1.125"]),
+        ("a;b\nx;2.500\ny;0.125\n", ["2.500", "0.125"]),
+        ("a;b\nx;2,500\ny;1.234,5\n", ["2.500", "1234.5"]),
+        ("a;b\n0,5;2,500\n", ["2.500"]),
+        ("a\tb\nx\t1e-05\ny\t1.5E3\n", ["1e-05", "1.5E3"]),
+        ("1,5;2,5\r3,5;4,5\r", ["2.5", "4.5"]),
+    ],
+)
+def test_a_mark_is_decimal_if_the_file_shows_it(tmp_path, content, values):
+    assert second_column(tmp_path, content) == ("REAL", values)
+
+
+@pytest.mark.parametrize(
+    ("content", "cell"),
+    [
+        ("a;b\nx;7\ny;3.125\n", "3.125"),
+        ("a;b\nx;7\ny;3,125\n", "3,125"),
+        ("a;b\nx;0.5\ny;3,125\n", "3,125"),
+        ("a;b\nx;9,5\ny;-3.125\n", "-3.125"),
+        ("a\tb\n0,5\t7\ny\t3.125\n", "3.125"),
+        ("a,b\nx,900\ny,3.100\n", "3.100"),
+        ("a,b\nx,1.000.000\ny,3.125\n", "3.125"),
+    ],
+)
+def test_a_possible_thousands_separator_is_kept_or_refused(tmp_path, content, cell):
+    for declared in ("", "VARCHAR(9)"):
+        kind, values = second_column(tmp_path, content, declared)
+        assert (kind, values[1]) == (declared or "TEXT", cell)
+    for declared in ("REAL", "INTEGER", "MONEY"):
+        with pytest.raises(click.ClickException, match=f"line 3: {cell}"):
+            second_column(tmp_path, content, declared)
+
+
+@pytest.mark.parametrize(
+    "cell",
+    ["007", "+4930123", "+1.125", "12E3", "1e999", "123456789012345678", "9" * 5000, "1٢", "01.02.2024"],
+    ids=len,
+)
+def test_a_cell_that_a_float_would_alter_makes_its_column_text(tmp_path, cell):
+    assert second_column(tmp_path, f"a,b\nx,{cell}\ny,1.5\n") == ("TEXT", [cell, "1.5"])
+
+
+def test_an_integer_column_takes_64_bits_and_no_more(tmp_path):
+    assert second_column(tmp_path, f"a,b\nx,{2**63 - 1}\n")[0] == "INTEGER"
+    with pytest.raises(click.ClickException, match=f"line 2: {2**63}"):
+        second_column(tmp_path, f"a,b\nx,{2**63}\n", "BIGINT")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        'a\tb\n1\t"Low\n2\tA 7" disc\n',
+        'a\tb\n1\t"Low\n2\tDisc 7"\n',
+        'a|b\n1|"Low\n2|Disc 7"\n',
+        'a\tb\n1\t"Low" live\n',
+        'a,b\n1,"Low" live\n',
+        b"a,b\n1,caf\xe9\n2,caf\xc3\xa9\n",
+        b"a,b\n1,caf\xc3",
+    ],
+)
+def test_a_doubtful_quote_or_encoding_is_refused_with_its_line(tmp_path, content):
+    with pytest.raises(click.ClickException, match=r"sheet\.csv: line 2: "):
+        second_column(tmp_path, content)
+
+
+def test_quotes_and_line_ends_in_cells_are_kept(tmp_path):
+    content = 'a\tb\r\n1\tA 7" disc\r\n2\t"two\r\n""lines"""\r\n'
+    assert second_column(tmp_path, content) == ("TEXT", ['A 7" disc', 'two\r\n"lines"'])

@@ -1,0 +1,279 @@
+"""``.read`` has SQLite's result at every size, or it changes nothing."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import dqlite_py
+from dqlite_py.cli.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
+from dqlite_py.cli.shell.batches import WriteBatch
+from dqlite_py.cli.shell.file_commands import import_csv
+from dqlite_py.cli.shell.formats import OUTPUT_MODES
+from dqlite_py.cli.shell.sql_file import run_sql_file
+from dqlite_py.cli.shell.state import SqlShell
+
+pytestmark = pytest.mark.process
+
+SCHEMA = """
+    CREATE TABLE team (id INTEGER PRIMARY KEY, name TEXT);
+    CREATE TABLE player (team REFERENCES team ON DELETE CASCADE, name);
+    CREATE TABLE note (id INTEGER PRIMARY KEY, text);
+    INSERT INTO team VALUES (1, 'red'), (2, 'blue'), (3, 'green');
+    INSERT INTO player VALUES (1, 'Ann'), (2, 'Bob'), (3, 'Eve');
+"""
+REBUILD = [
+    "PRAGMA defer_foreign_keys=ON;",
+    "PRAGMA foreign_keys=OFF;",
+    "CREATE TABLE new_team (id INTEGER PRIMARY KEY, name TEXT NOT NULL);",
+    "INSERT INTO new_team SELECT * FROM team;",
+    "DROP TABLE team;",
+    "ALTER TABLE new_team RENAME TO team;",
+    "PRAGMA foreign_keys=ON;",
+    "PRAGMA defer_foreign_keys=OFF;",
+]
+STATEMENTS = [
+    *["INSERT INTO note (text) VALUES ('Zoë; 日本\n-- it''s');"] * 4,
+    "INSERT INTO team (name)\nVALUES ('new');",
+    "INSERT INTO player SELECT max(id), 'Kim' FROM team;",
+    "DELETE FROM team\nWHERE id = (SELECT min(id) FROM team);",
+    "UPDATE note SET text = 'short'\nWHERE id = 12;",
+    "/* a; comment\n.tables\n*/ SELECT count(*) FROM note;",
+    "CREATE TRIGGER IF NOT EXISTS gone AFTER DELETE ON team BEGIN\nINSERT INTO note (text) VALUES (old.name);\nEND;",
+    "PRAGMA foreign_keys = 0;",
+    "PRAGMA main.foreign_keys(yes);",
+    "PRAGMA user_version = 17;",
+]
+MISTAKES = ["INSERT INTO player VALUES (99, 'Tom');", "SELEC 1;", "COMMIT;", "BEGIN;", "RELEASE b;", "ROLLBACK TO a;"]
+BLOCKS = [
+    (["BEGIN;"], ["COMMIT;"]),
+    (["BEGIN IMMEDIATE;"], ["ROLLBACK;"]),
+    (["SAVEPOINT a;"], ["RELEASE A;"]),
+    (["SAVEPOINT a;", "DELETE FROM player;"], ["ROLLBACK TO a;", "END;"]),
+    (["SAVEPOINT a;", "DELETE FROM player;", "SAVEPOINT a;"], ["ROLLBACK;"]),
+]
+
+
+@pytest.fixture
+def shell(shared_cluster, database_name) -> Iterator[SqlShell]:
+    targets = parse_endpoints(f"http://{shared_cluster.endpoints[0]}", ClientTlsOptions())
+    settings = driver_settings(map(str, targets), database=database_name, create=True, timeout_s=30)
+    with closing(SqlShell(settings, targets, OUTPUT_MODES["csv"], interactive=False)) as opened:
+        opened.connection.executescript(SCHEMA)
+        opened.connection.execute("PRAGMA foreign_keys=ON")
+        yield opened
+
+
+def read(shell: SqlShell, directory: Path, content: str | bytes) -> str:
+    """Run a file with this content, and return the error message, which is empty after a success."""
+    path = directory / "file.sql"
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    try:
+        run_sql_file(shell, str(path))
+    except dqlite_py.Error as error:
+        return str(error)
+    return ""
+
+
+def state(connection: sqlite3.Connection | dqlite_py.Connection) -> list[list[tuple]]:
+    queries = [f"SELECT * FROM {table} ORDER BY rowid" for table in ("team", "player", "note")]
+    queries += ["SELECT name FROM sqlite_schema ORDER BY 1", "PRAGMA user_version", "PRAGMA foreign_keys"]
+    return [connection.execute(query).fetchall() for query in queries]
+
+
+def random_statements(chance: Random, filler_rows: int) -> list[str]:
+    groups = [[f"INSERT INTO note (text) VALUES ('{'é' * 400}');"] * filler_rows]
+    for _ in range(chance.randrange(1, 6)):
+        opening, closing_ = chance.choice([*BLOCKS, *[([], [])] * 4])
+        groups.append([*opening, *chance.choices(STATEMENTS, k=chance.randrange(4)), *closing_])
+    if chance.random() < 0.5:
+        groups.append(REBUILD)
+    if chance.random() < 0.3:
+        groups.append([chance.choice(MISTAKES)])
+    chance.shuffle(groups)
+    return [statement for group in groups for statement in group]
+
+
+def state_in_sqlite(path: Path, statements: list[str]) -> list[list[tuple]] | None:
+    """Return the state after the statements, or None if one fails or a transaction stays open."""
+    with closing(sqlite3.connect(path, isolation_level=None)) as model:
+        model.executescript(f"PRAGMA synchronous=OFF; {SCHEMA} PRAGMA foreign_keys=ON;")
+        try:
+            for statement in statements:
+                model.execute(statement).fetchall()
+        except sqlite3.Error:
+            return None
+        return None if model.in_transaction else state(model)
+
+
+@pytest.mark.parametrize("filler_rows", [2, 400])
+@pytest.mark.parametrize("seed", range(10))
+def test_a_file_has_the_result_of_sqlite_or_changes_nothing(shell, tmp_path, seed, filler_rows):
+    chance = Random(seed)
+    statements = random_statements(chance, filler_rows)
+    is_nested = chance.random() < 0.4
+    if is_nested:
+        shell.connection.execute(chance.choice(["BEGIN", "BEGIN IMMEDIATE", "SAVEPOINT b"]))
+    before = state(shell.connection)
+    for _ in range(6):
+        at = chance.randrange(len(statements))
+        kept = statements[at].encode()[: chance.randrange(1, len(statements[at].encode()) - 1)]
+        content = "".join(f"{statement}\n" for statement in statements[:at]).encode() + kept
+        if not kept.rstrip().endswith(b"*/"):  # that is between two statements
+            assert "line " in read(shell, tmp_path, content), kept
+            assert state(shell.connection) == before, kept
+    expected = state_in_sqlite(tmp_path / "model.db", statements)
+    error = read(shell, tmp_path, "\n".join(statements))
+    assert bool(error) == (expected is None), error
+    if expected and is_nested:
+        expected[-1] = before[-1]  # the open transaction keeps its PRAGMA foreign_keys
+    assert state(shell.connection) == (expected or before)
+    assert shell.connection.in_transaction == is_nested
+    if is_nested:
+        shell.connection.rollback()
+        assert state(shell.connection) == before
+
+
+def test_a_failure_in_an_open_transaction_undoes_only_the_file(shell, tmp_path):
+    connection = shell.connection
+    connection.execute("BEGIN")
+    connection.execute("INSERT INTO note VALUES (1, 'mine')")
+    before = state(connection)
+    script = "\n".join([*REBUILD[:5], "PRAGMA recursive_triggers=ON;", "SELEC;"])
+    assert "file.sql, line 7: " in read(shell, tmp_path, script)
+    for pragma in ("defer_foreign_keys", "recursive_triggers"):
+        assert connection.execute(f"PRAGMA {pragma}").fetchall() == [(0,)]
+    with pytest.raises(dqlite_py.IntegrityError):
+        connection.execute("INSERT INTO player VALUES (99, 'Tom')")
+    connection.commit()
+    assert state(connection) == before
+
+
+def test_a_conflict_that_ends_the_open_transaction_is_reported(shell, tmp_path):
+    shell.connection.execute("BEGIN")
+    assert "aborted" in read(shell, tmp_path, "INSERT OR ROLLBACK INTO team VALUES (1, 'again');")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "PRAGMA defer_foreign_keys=ON; {} PRAGMA defer_foreign_keys=OFF;",
+        "BEGIN; PRAGMA defer_foreign_keys=ON; {} COMMIT;",
+        "PRAGMA defer_foreign_keys=ON; BEGIN; {} COMMIT; PRAGMA foreign_keys=OFF;",
+        "BEGIN; PRAGMA defer_foreign_keys=ON; COMMIT; {}",
+    ],
+)
+def test_deferring_foreign_keys_commits_no_orphan(shell, tmp_path, script):
+    before, orphan = state(shell.connection), "INSERT INTO player VALUES (9, 'Tom');"
+    assert "FOREIGN KEY constraint failed" in read(shell, tmp_path, script.format(orphan))
+    assert state(shell.connection) == before
+    if "COMMIT; {}" not in script:
+        assert read(shell, tmp_path, script.format(f"{orphan} INSERT INTO team VALUES (9, 'late');")) == ""
+
+
+@pytest.mark.parametrize(
+    ("last", "is_accepted"),
+    [
+        ("INSERT INTO note VALUES (2, 2) -- the end\n", True),
+        ("CREATE INDEX by_text ON note (text)\r\n", True),
+        ("BEGIN; VACUUM; COMMIT", True),
+        ("-- the end", True),
+        ("INSERT INTO note VALUES (2, 2)", False),
+        ("INSERT INTO note (text) SELECT name FROM team\n", False),
+        ("DELETE FROM team\n", False),
+        ("CREATE TRIGGER t AFTER DELETE ON note BEGIN\nSELECT 1;\n", False),
+        ("/* the end\n", False),
+        (".read other.sql\n", False),
+        ("\0\0\0\0", False),
+        ("PRAGMA change_log=ON;", False),
+    ],
+)
+def test_the_end_of_a_file_is_accepted_or_refused_with_its_line(shell, tmp_path, last, is_accepted):
+    error = read(shell, tmp_path, f"INSERT INTO note VALUES (1, 1);\n{last}")
+    assert error == "" if is_accepted else "file.sql, line 2: " in error
+    assert shell.connection.execute("SELECT count(*) FROM note WHERE id = 1").fetchall() == [(is_accepted,)]
+
+
+def test_a_single_statement_needs_no_transaction(shell, tmp_path):
+    assert read(shell, tmp_path, "PRAGMA change_log=ON;\n") == ""
+    assert shell.connection.execute("PRAGMA change_log").fetchall() != [(0,)]
+
+
+@pytest.mark.parametrize(
+    ("content", "stored"),
+    [
+        (b"INSERT INTO note VALUES (1, 'a\r\nb\rc');\n", "a\r\nb\rc"),
+        (b"-- c\r\nINSERT INTO note VALUES (1, 'a\r\nb\rc');", "a\nb\rc"),
+        (b"-- c\rINSERT INTO note -- d\rVALUES (1, 'a\rb');\r", "a\nb"),
+        ("INSERT INTO note VALUES (1, 'é𝄞');".encode("utf-16"), "é𝄞"),
+        ("INSERT INTO note VALUES (1, 'é𝄞');".encode("utf-32"), "é𝄞"),
+        ("INSERT INTO note VALUES (1, 'Größe');".encode("cp1252"), "Größe"),
+    ],
+)
+def test_text_arrives_as_it_was_written(shell, tmp_path, capsys, content, stored):
+    assert read(shell, tmp_path, content) == ""
+    assert shell.connection.execute("SELECT text FROM note").fetchall() == [(stored,)]
+    assert ("Windows-1252" in capsys.readouterr().err) == (stored == "Größe")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"DELETE FROM player; -- \xc3\xa9\nSELECT '\xe9';\n",
+        b"DELETE FROM player;\nSELECT '\xe9';\n" + b"--\n" * 50_000 + b"-- \xc3\xa9\n",
+        b"\xef\xbb\xbfDELETE FROM player;\nSELECT '\xe9';\n",
+        b"DELETE FROM player;\n-- \xc3",
+        b"DELETE FROM player;\nSELECT '\x81';\n",
+        "DELETE FROM player;\nSELECT 'Москва';\n".encode("cp1251"),
+        "DELETE FROM player;\n-- a".encode("utf-16")[:-1],
+    ],
+    ids=range(7),
+)
+def test_text_in_a_doubtful_encoding_is_refused_with_its_line(shell, tmp_path, content):
+    before = state(shell.connection)
+    assert "file.sql, line 2: " in read(shell, tmp_path, content)
+    assert state(shell.connection) == before
+
+
+def test_an_import_joins_the_open_transaction_and_undoes_only_itself(shell, tmp_path, monkeypatch):
+    monkeypatch.setattr("dqlite_py.cli.shell.file_commands.IMPORT_BATCH_ROWS", 2)
+    connection, path = shell.connection, tmp_path / "notes.csv"
+    connection.execute("BEGIN")
+    path.write_text("id,text\n1,a\n")
+    import_csv(shell, str(path), "note")
+    path.write_text("id,text\n2,b\n3,c\n4,d\n1,e\n")
+    with pytest.raises(dqlite_py.Error, match="lines 4 to 5: UNIQUE"):
+        import_csv(shell, str(path), "note")
+    assert connection.execute("SELECT id FROM note").fetchall() == [(1,)]
+    connection.rollback()
+    assert connection.execute("SELECT id FROM note").fetchall() == []
+
+
+def test_an_interrupted_file_changes_nothing(shell, tmp_path, monkeypatch):
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    before = state(shell.connection)
+    monkeypatch.setattr(WriteBatch, "run", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        read(shell, tmp_path, "PRAGMA foreign_keys=OFF; DROP TABLE team; DELETE FROM note; DELETE FROM player;")
+    assert not shell.connection.in_transaction
+    assert state(shell.connection) == before
+
+
+def test_a_truncated_dump_on_standard_input_fails_and_loads_nothing(shell, shared_cluster):
+    dump = "".join(f"{line}\n" for line in shell.connection.iterdump())
+    copy = f"{shell.database}copy"
+    command = [sys.executable, "-m", "dqlite_py", "sql", copy, "--create", "--endpoints", shared_cluster.endpoints[0]]
+    cut = dump.removesuffix("COMMIT;\n")
+    ended = subprocess.run(command, input=cut, capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.returncode, "COMMIT" in ended.stderr) == (1, True)
+    shell.open(copy)
+    assert shell.connection.execute("SELECT * FROM sqlite_schema").fetchall() == []
