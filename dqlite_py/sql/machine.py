@@ -260,6 +260,8 @@ class SqlMachine:
                         raise
                     response.refused.append(values.encode_error(error))
                     response.results.add()
+                    kept = statements.tables_written_despite(error)
+                    writes, tables = writes or kept != NO_TABLES, union_tables(tables, kept)
                     continue
                 self.write_intent.after_statement(writes=result.may_have_written)
                 response.results.append(values.encode_result(result))

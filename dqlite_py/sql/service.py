@@ -36,6 +36,7 @@ from dqlite_py.sql.access import (
 )
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client, tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness
+from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
@@ -192,6 +193,7 @@ class SqlService:
             state = await self._auth_cache.committed_state()
             require_write_permission(state, caller, database)
             sees_rows, user = (may_read(state, caller, database), idempotency.owner_name_for_records(state, caller))
+        widen_reads_in_mixed_cluster(request.reads, self._replica)
         tenant = tenant_of(caller, database)
         cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.write_cpu_s, tenant=tenant.name)
         command = SqlCommand(

@@ -37,6 +37,7 @@ from dqlite_py.sql.access import (
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.callbacks import UNEXPECTED_RESULT_ERROR, CallingStatement
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
+from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import (
     MAX_RESULT_BYTES,
@@ -320,6 +321,7 @@ class LeaderTransactions:
             tenant=tenant.name,
         )
         assert isinstance(writer.machine, SqlMachine)
+        widen_reads_in_mixed_cluster(begin.reads, self._replica)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
         response = pb.TransactResponse(version=version_at(newest), open=True, reads_hold=holds)
         temporaries.add_to_response(response)
@@ -557,9 +559,9 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         raise whole_request_error(SQLITE_MISUSE, released_errors.UNKNOWN_REQUEST, pb.Reason.UNKNOWN_REQUEST)
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
-    except StatementError:
-        if statements.failed_halfway:  # earlier parameter sets have taken effect
-            transaction.record_write(statements.table_access().written_tables)
+    except StatementError as error:
+        if (tables := statements.tables_written_despite(error)) != NO_TABLES:
+            transaction.record_write(tables)
         transaction.is_tentative = transaction.is_tentative and not statements.last_statement_compiles(
             request.execute.sql
         )

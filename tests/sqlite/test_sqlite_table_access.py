@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import random
+
 import apsw
 import pytest
 
 from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.statements import StatementRunner
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner, run_direct_query
 from dqlite_py.sqlite.user.table_access import TableSet, tables_overlap, union_tables
 
 SCHEMA = """
@@ -25,6 +27,12 @@ CASES = {
     "SELECT n FROM counted": ("counted parent", ""),
     "SELECT 1 WHERE 1 IN log": ("log", ""),
     "WITH r AS (SELECT a FROM parent) SELECT * FROM r JOIN log": ("log parent", ""),
+    "SELECT count(*) FROM log AS one JOIN log AS other USING (t)": ("log", ""),
+    "SELECT t FROM log NATURAL JOIN (SELECT 1 AS a) JOIN parent USING (a)": ("log parent", ""),
+    "SELECT value FROM log, json_each(t)": ("json_each log", ""),
+    "SELECT 1 FROM (SELECT 1 AS seq) JOIN sqlite_sequence USING (seq)": (None, ""),
+    "SELECT count(*) FROM dbstat": (None, ""),
+    "INSERT INTO child(p) VALUES(NULL)": ("parent", "child"),
     "SELECT name FROM sqlite_master": ("sqlite_schema", ""),
     "PRAGMA table_info(log)": ("sqlite_schema", ""),
     "SELECT * FROM sqlite_sequence": (None, ""),
@@ -60,6 +68,91 @@ def test_a_cached_statement_still_reports_its_tables(session: apsw.Connection, s
     assert run(session, sql) == (writes, reads)
     if writes is not None:  # otherwise it cannot run twice
         assert run(session, sql) == (writes, reads)
+
+
+def test_a_query_is_explained_once_for_each_schema(session: apsw.Connection) -> None:
+    def compilations() -> int:
+        before = session.cache_stats()["no_cache"]
+        run(session, "SELECT t FROM log")
+        return session.cache_stats()["no_cache"] - before
+
+    run(session, "SELECT 1")
+    assert [compilations(), compilations()] == [1, 0]
+    run(session, "CREATE TABLE other(a)")
+    assert [compilations(), compilations()] == [1, 0]
+
+
+def test_a_query_that_is_too_long_to_cache_reads_all_tables(session: apsw.Connection) -> None:
+    assert run(session, f"SELECT t FROM log WHERE t = '{'x' * 20_000}'")[1] is None
+
+
+def test_explaining_a_query_never_compiles_a_second_statement(session: apsw.Connection) -> None:
+    runner = StatementRunner(session, is_late=bool, max_result_bytes=100)
+    with pytest.raises(StatementError):
+        runner.run("SELECT 1; PRAGMA query_only = 1", consume=lambda _, rows: (runner.table_access(), list(rows)))
+    assert session.pragma("query_only") == 0
+
+
+def test_rows_that_a_failed_trigger_has_kept_count_as_written(session: apsw.Connection) -> None:
+    session.execute("""CREATE UNIQUE INDEX once ON log(t); BEGIN;
+        CREATE TRIGGER twice BEFORE INSERT ON parent BEGIN INSERT OR FAIL INTO log VALUES (1), (1); END""")
+    runner = StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True)
+    with pytest.raises(StatementError) as failure:
+        runner.run("INSERT INTO parent VALUES (1, 1)")
+    assert session.execute("SELECT t FROM log").fetchall() == [(1,)]
+    assert runner.tables_written_despite(failure.value) == {"log", "parent"}
+
+
+TABLES = ("a", "b", "Ä", "ä_", "e")
+RANDOM_SCHEMA = """
+CREATE TABLE a(k INTEGER PRIMARY KEY AUTOINCREMENT, v);
+CREATE TABLE b(k PRIMARY KEY, v) WITHOUT ROWID;
+CREATE TABLE Ä(k UNIQUE REFERENCES a ON DELETE CASCADE, v);
+CREATE TABLE ä_(k, v);
+CREATE TABLE e(k, v);
+CREATE INDEX covering ON ä_(k, v);
+CREATE TRIGGER copied AFTER UPDATE ON b BEGIN INSERT INTO e SELECT k, 0 FROM (SELECT 1 AS k) JOIN a USING (k); END;
+CREATE VIEW joined AS SELECT k, 1 AS v FROM (SELECT 2 AS k) NATURAL JOIN b;
+PRAGMA foreign_keys = 1
+"""
+QUERIES = (
+    "SELECT count(*) FROM {} AS x JOIN {} AS y USING (k)",
+    "SELECT x.v FROM {} AS x NATURAL JOIN {} AS y",
+    "SELECT k FROM {} AS x FULL JOIN {} AS y USING (k)",
+    "SELECT count(*) FROM {} AS x LEFT JOIN {} AS y USING (v)",
+    "SELECT v FROM {} WHERE EXISTS (SELECT 1 FROM joined JOIN {} USING (k))",
+)
+WRITES = (
+    "INSERT OR IGNORE INTO {} SELECT * FROM {}",
+    "REPLACE INTO {} VALUES (abs(:n), :n), (2, 2)",
+    "INSERT OR FAIL INTO {} VALUES (:n, 1), (1, :n)",
+    "UPDATE {} SET v = :n",
+    "DELETE FROM {} WHERE k = :n",
+    "DELETE FROM {}",
+)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_write_changes_only_its_write_set_and_only_queries_that_read_it(seed: int) -> None:
+    rng, session = random.Random(seed), apsw.Connection(":memory:")
+    session.execute(RANDOM_SCHEMA + "; BEGIN")
+    queries = [rng.choice(QUERIES).format(*rng.choices(TABLES, k=2)) for _ in range(12)]
+    queries += [f"SELECT * FROM {table}" for table in TABLES]
+    for _ in range(80):
+        before = [run_direct_query(session, query, ()) for query in queries]
+        write = rng.choice(WRITES).format(*rng.choices(TABLES, k=2))
+        runner = StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True)
+        try:
+            written = runner.run(write, [{"n": rng.randrange(4)}] if ":" in write else []).written_tables
+        except StatementError as error:
+            written = runner.tables_written_despite(error)
+        assert written is not None
+        for query, result in zip(queries, before, strict=True):
+            assert result is not None
+            assert result.read_tables is not None
+            if not tables_overlap(result.read_tables, written):
+                assert session.execute(query).fetchall() == result.rows, (write, query)
+        session.execute("DELETE FROM e WHERE rowid > 9; DELETE FROM ä_ WHERE rowid > 9; DELETE FROM Ä WHERE k IS NULL")
 
 
 def test_tables_are_reported_after_a_schema_change(session: apsw.Connection) -> None:

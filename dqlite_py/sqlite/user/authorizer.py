@@ -256,23 +256,36 @@ class Authorizer:
         if self.client_functions is not None:
             self.client_functions.restore_limits()
 
-    def final_table_access(self, connection: apsw.Connection) -> TableAccess:
+    def final_table_access(self, connection: apsw.Connection, *, needs_program: bool = True) -> TableAccess:
         """Return the tables that the current statement reads and writes.
 
         Call this only after the statement has started running, because SQLite may recompile it
-        until then.
+        until then. Without ``needs_program``, the sets may have only the tables that the authorizer saw.
         """
-        touched = self.table_access
-        if not touched.is_final:
-            was_enabled, self.enabled = self.enabled, False
-            try:
-                schema, parameters = self._schema, self._parameters
-                schema.refresh(connection)
-                touched.finalize(has_virtual_tables=schema.has_virtual_tables)
-                touched.uses_other_version_index = schema.uses_other_version_index(connection, self.sql, parameters)
-            finally:
-                self.enabled = was_enabled
+        touched, schema = self.table_access, self._schema
+        if touched.is_final and (touched.has_program or not needs_program):
+            return touched
+        was_enabled, self.enabled = self.enabled, False
+        try:
+            token = schema.refresh(connection)
+            touched.finalize((token, self.state.settings), has_virtual_tables=schema.has_virtual_tables)
+            touched.uses_other_version_index = schema.uses_other_version_index(connection, self.sql, self._parameters)
+            if needs_program and not touched.has_program:
+                self._add_program(touched)
+        finally:
+            self.enabled = was_enabled
         return touched
+
+    def _add_program(self, touched: TableAccess) -> None:
+        """Compile the current statement again, and add the tables of its program to ``touched``."""
+        is_complete = touched.read_tables is None and touched.written_tables is None
+        if is_complete or sqltext.analyze(self.sql).first_word in {"PRAGMA", "EXPLAIN"}:
+            touched.has_program = True  # the remaining pragmas, and EXPLAIN, read only the schema
+        elif len(self.sql) > _MAX_CACHED_SQL_BYTES:
+            touched.add_program(None)  # each execution would pay for the second compilation
+        else:
+            programs = self._schema.programs(self._connection)
+            touched.add_program(programs.read(programs.compile(self.sql, self._parameters)))
 
     def refresh_schema(self, connection: apsw.Connection) -> None:
         """Update the cached facts about the schema, and the limits derived from it, if it changed."""

@@ -113,7 +113,8 @@ class ConnectionStateEmulator:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._default_foreign_keys = connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1) == 1
-        self._settings = (self._default_foreign_keys, *(False for _ in BOOLEAN_PRAGMAS))
+        # The pragmas that affect how SQLite compiles a statement.
+        self.settings = (self._default_foreign_keys, *(False for _ in BOOLEAN_PRAGMAS))
         self.changes = 0
         # The value that SQLite reports in place of ``_changes``, if any.
         self._seeded_changes: int | None = None
@@ -140,12 +141,12 @@ class ConnectionStateEmulator:
         if keys is None:
             keys = self._default_foreign_keys or state.is_legacy_client
         wanted = (keys, *state[1:4])
-        if wanted != self._settings:  # changing a setting makes SQLite recompile all statements
+        if wanted != self.settings:  # changing a setting makes SQLite recompile all statements
             self.set_foreign_keys(keys)
-            for name, value, current in zip(BOOLEAN_PRAGMAS, wanted[1:], self._settings[1:], strict=True):
+            for name, value, current in zip(BOOLEAN_PRAGMAS, wanted[1:], self.settings[1:], strict=True):
                 if value != current:
                     self._connection.execute(f"PRAGMA {name}={value:d}")
-            self._settings = wanted
+            self.settings = wanted
         self._connection.set_last_insert_rowid(state.last_insert_rowid)
         self.changes = state.changes
         self._data_version.value = state.data_version
@@ -154,7 +155,7 @@ class ConnectionStateEmulator:
     @property
     def enforces_foreign_keys(self) -> bool:
         """Whether foreign keys are currently enforced."""
-        return self._settings[0]
+        return self.settings[0]
 
     def set_foreign_keys(self, value: bool) -> None:
         """Enable or disable foreign keys. Unlike the pragma, this works inside a transaction."""

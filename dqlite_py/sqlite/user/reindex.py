@@ -18,7 +18,7 @@ as lower() or NOCASE. That index is correct for that client, and is kept. No tab
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
@@ -26,6 +26,13 @@ import apsw
 from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import extensions_of
+from dqlite_py.sqlite.user.programs import (
+    COMPILE_ERRORS,
+    INLINE_FUNCTIONS,
+    OPEN_OPCODES,
+    ProgramReader,
+    list_instructions,
+)
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
 
@@ -43,7 +50,7 @@ _INDEXES: Final = """
         OR EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') x
             JOIN temp.pragma_table_xinfo(i.tbl_name, 'main') c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
-_VIRTUAL: Final = "SELECT 1 FROM {} WHERE sql LIKE 'create virtual%' LIMIT 1"
+_VIRTUAL: Final = "SELECT 1 FROM {} WHERE type = 'table' AND rootpage = 0 LIMIT 1"
 # A trigger may call changes() directly or through a view.
 _CALLS_CHANGES: Final = """SELECT 1 FROM {}
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
@@ -65,8 +72,6 @@ MAX_PROBLEMS: Final = 100  # PRAGMA integrity_check reports no more for one tabl
 # EXPLAIN shows a function as "lower(1)", a collation as "NOCASE-8", and those of a key as "k(2,-NOCASE,B)".
 _CALLEE_OPERAND: Final = re.compile(r"k\(\d+,(?P<key>.*)\)|(?P<function>.+)\(-?\d+\)|(?P<collation>.+)-(?:8|16[LB]E)")
 _BINARY: Final = frozenset(("", "b", "binary"))
-# SQLite compiles these functions into other instructions, so EXPLAIN shows no call.
-_INLINE_FUNCTIONS: Final = frozenset(("coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood"))
 _DEFINITIONS: Final = """SELECT s.sql FROM sqlite_schema i, sqlite_schema s
     WHERE i.type = 'index' AND i.name = ? AND s.sql NOT NULL AND (s.rowid = i.rowid OR s.name = i.tbl_name
         AND EXISTS (SELECT 1 FROM temp.pragma_table_xinfo(i.tbl_name, 'main') WHERE hidden = 2))"""
@@ -76,7 +81,6 @@ _HAS_LONG_NUMBER: Final = (
     "CASE typeof({0}) WHEN 'real' THEN {0} <> CAST(printf('%.15g', {0}) AS REAL) "
     f"WHEN 'text' THEN {{0}} GLOB '*.{'[0-9]' * 10}*' ELSE 0 END"
 )
-_OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 
 
 class VersionDependentIndex(NamedTuple):
@@ -161,7 +165,7 @@ def index_callees(session: Connection, index: str) -> set[str]:
         if opcode != "String8" and (found := _CALLEE_OPERAND.fullmatch(str(operand))):
             names.update(name.removeprefix("-") for name in found[found.lastgroup or 0].lower().split(","))
     for (sql,) in session.execute(_DEFINITIONS, (index,)).fetchall():
-        names |= _INLINE_FUNCTIONS.intersection(word.strip('"`[]').lower() for word in sqltext.token_texts(sql))
+        names |= INLINE_FUNCTIONS.intersection(word.strip('"`[]').lower() for word in sqltext.token_texts(sql))
     return names - _BINARY
 
 
@@ -292,15 +296,14 @@ def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -
 class SchemaCache:
     """Facts about a connection's schema, cached until the schema changes."""
 
-    __slots__ = ("_schema_token", "_token", "_unverified_root_pages", "has_virtual_tables", "may_call_changes")
-
     def __init__(self, schema_token: Callable[[], int]) -> None:
         """Create an empty cache, which is rebuilt whenever the schema changes.
 
         ``schema_token`` returns a hash of the connection's current schema.
         """
         self._schema_token = schema_token
-        self._token: int | None = None
+        self.token: int | None = None  # of the schema at the last refresh
+        self._programs: ProgramReader | None = None
         self._unverified_root_pages: frozenset[int] = frozenset()
         self.has_virtual_tables = False  # these access other tables without the authorizer
         self.may_call_changes = False  # possibly from inside a trigger
@@ -308,8 +311,8 @@ class SchemaCache:
     def refresh(self, session: Connection) -> int:
         """Update the cache to the schema that the connection ``session`` sees; return its hash."""
         token = self._schema_token()
-        if token != self._token:
-            self._token = None  # an error below must not leave a half-built cache valid
+        if token != self.token:
+            self.token = self._programs = None  # an error below must not leave a half-built cache valid
             source = schema_source(session)
             self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
             self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
@@ -318,8 +321,13 @@ class SchemaCache:
                 if has_current_version_stamp(session)
                 else (one.root_page for one in version_dependent_indexes(session))
             )
-            self._token = token
+            self.token = token
         return token
+
+    def programs(self, session: Connection) -> ProgramReader:
+        """Return the reader of compiled programs for the schema. Call ``refresh`` first."""
+        self._programs = self._programs or ProgramReader(session)
+        return self._programs
 
     def uses_other_version_index(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Return whether a query uses a SQL index that may be wrong for this SQLite version.
@@ -328,10 +336,10 @@ class SchemaCache:
         different results in different versions. Such a query must run on the leader, which rebuilds
         wrong indexes for its own version.
         """
-        if not self._unverified_root_pages:
+        if not self._unverified_root_pages or sqltext.analyze(sql).first_word in {"PRAGMA", "EXPLAIN"}:
             return False
         try:
-            plan: Iterable[Any] = session.execute(f"EXPLAIN {sql}", parameters or None).fetchall()
-        except (apsw.Error, ValueError, KeyError, TypeError):
+            plan = list_instructions(session, sql, parameters)
+            return any(row[1] in OPEN_OPCODES and row[3] in self._unverified_root_pages for row in plan)
+        except COMPILE_ERRORS:
             return False  # the statement will fail when it runs
-        return any(row[1] in _OPENS and row[3] in self._unverified_root_pages for row in plan)

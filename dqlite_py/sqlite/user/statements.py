@@ -266,18 +266,31 @@ class StatementRunner:
             connection.set_progress_handler(None, id=self)
             authorizer.limits.end()
             authorizer.limits.trim_caches(start_bytes if authorizer.call_count != calls_before else None)
-        if result.may_have_written:
-            result.written_tables = self.table_access().written_tables
-            self._wrote_only_ordinary_tables = (
-                result.written_tables is not None and self._wrote_only_ordinary_tables is not False
-            )
         result.total_changes = authorizer.state.total_changes() - start
         result.last_insert_rowid = connection.last_insert_rowid()
         if result.total_changes and not counts:  # as by CREATE VIRTUAL TABLE, or DROP TABLE with foreign keys
             result.changes = connection.changes()
             authorizer.state.record_changed_row_count(result.changes)
+        if result.may_have_written:
+            # If the two counts are equal, SQLite has changed only the table that the statement names.
+            result.written_tables = self._written_tables(needs_program=result.total_changes != result.rows_affected)
         self._number += 1
         return result
+
+    def _written_tables(self, *, needs_program: bool) -> TableSet:
+        tables = self._authorizer.final_table_access(self._connection, needs_program=needs_program).written_tables
+        self._wrote_only_ordinary_tables = tables is not None and self._wrote_only_ordinary_tables is not False
+        return tables
+
+    def tables_written_despite(self, error: StatementError) -> TableSet:
+        """Return the tables in which the last statement may have left changes, although it failed with ``error``.
+
+        After OR FAIL or RAISE(FAIL), SQLite can keep rows that none of its counters includes.
+        """
+        may_keep_rows = error.counters is not None and error.code & 0xFF == apsw.SQLITE_CONSTRAINT
+        if self._connection.in_transaction and (may_keep_rows or self.failed_halfway):
+            return self._written_tables(needs_program=True)
+        return NO_TABLES
 
     def _counters_since(self, start: int) -> ExecutionResult:
         """Return the client's counters after a failed statement, before which total_changes() was ``start``."""

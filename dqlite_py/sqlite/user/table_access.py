@@ -1,8 +1,9 @@
-"""The tables that a statement reads and writes, as reported to SQLite's authorizer.
+"""The tables that a statement reads and writes, from SQLite's authorizer and from its compiled program.
 
 SQLite calls the authorizer while it compiles a statement, including its views, triggers and foreign
-key actions. Access that it does not report in full counts as access to all tables: the internal
-work of virtual tables, and SQLite's own tables. A schema change counts as a write to all tables.
+key actions. It omits some tables, which only the program shows (``programs``). Access that neither
+shows in full counts as access to all tables: the internal work of virtual tables, and SQLite's own
+tables. A schema change counts as a write to all tables.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Final, TypeAlias
 import apsw
 
 from dqlite_py.sqlite.user.function_costs import CostlyCalls
+from dqlite_py.sqlite.user.programs import Program
 
 TableSet: TypeAlias = frozenset[str] | None
 """A set of lower-case table names, or None for all tables."""
@@ -63,6 +65,8 @@ class TableAccess:
     uses_other_version_index: bool = False  # it uses an index that another SQLite version has built
     _has_records: bool = False
     is_final: bool = False
+    compiled_for: object = None  # the schema and the settings with which it last ran
+    has_program: bool = False  # the sets include the tables of the program for ``compiled_for``
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
     changes_schema: bool = False
     # The facts from which ``connection_limits`` derives the statement's limits.
@@ -94,15 +98,28 @@ class TableAccess:
         elif operation not in _NO_TABLE_ACCESS:
             self.read_tables = self.written_tables = None
 
-    def finalize(self, *, has_virtual_tables: bool) -> None:
-        """Mark the sets of read and written tables as complete, once the statement has started.
+    def finalize(self, compiled_for: object, *, has_virtual_tables: bool) -> None:
+        """Record that the authorizer has reported all that it will, once the statement has started.
 
         If the schema has virtual tables, or the authorizer reported nothing, the statement is
         assumed to read and write all tables.
         """
         if has_virtual_tables or not self._has_records:
             self.read_tables = self.written_tables = None
-        self.is_final = True
+        self.has_program &= compiled_for == self.compiled_for
+        self.is_final, self.compiled_for = True, compiled_for
+
+    def add_program(self, program: Program | None) -> None:
+        """Add the tables that the compiled statement opens. None stands for a program that may open any."""
+        self.has_program = True
+        if program is None:
+            self.read_tables = self.written_tables = None
+            return
+        for name in program.opened_tables - program.written_tables:
+            self.read_tables = union_tables(self.read_tables, _read(name))
+        # AUTOINCREMENT writes this table. A query that reads it depends on all tables.
+        for name in program.written_tables - {"sqlite_sequence"}:
+            self.written_tables = union_tables(self.written_tables, _written(name))
 
 
 def _written(name: str) -> TableSet:
@@ -112,4 +129,4 @@ def _written(name: str) -> TableSet:
 def _read(name: str) -> TableSet:
     if name in _SCHEMAS or name.removeprefix("pragma_") in _SCHEMA_PRAGMAS:
         return frozenset((SCHEMA_TABLE,))
-    return None if name.startswith(("sqlite_", "pragma_")) else frozenset((name,))
+    return None if name.startswith(("sqlite_", "pragma_", "_dqlite_")) else frozenset((name,))

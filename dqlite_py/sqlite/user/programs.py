@@ -1,0 +1,151 @@
+"""Facts from the program into which SQLite compiles a statement, as EXPLAIN lists it.
+
+The listing includes the subprograms of triggers and foreign key actions. It shows what SQLite does
+not report to the authorizer: a table that is used only through USING or NATURAL JOIN, and the
+functions of indexes, constraints and generated columns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, pairwise
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from dqlite_py import sqltext
+from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE
+from dqlite_py.sqlite.writers import is_private
+
+MAX_INSTRUCTIONS: Final = 10_000  # listing these takes about 15 ms
+# SQLite compiles these functions into other instructions, so EXPLAIN shows no call.
+INLINE_FUNCTIONS: Final = frozenset(("coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood"))
+OPEN_OPCODES: Final = frozenset(("OpenRead", "OpenWrite", "ReopenIdx"))
+COMPILE_ERRORS: Final = (
+    apsw.SQLError, apsw.AuthError, apsw.TooBigError, apsw.BindingsError, KeyError, OverflowError, TypeError, ValueError,
+)  # fmt: skip
+_CALL_OPCODES: Final = frozenset(("Function", "PureFunc", "AggStep", "AggInverse", "AggValue", "AggFinal"))
+# These run code that the listing does not show, or change the schema.
+_OPAQUE_OPCODES: Final = frozenset(
+    (
+        "VBegin", "VCheck", "VCreate", "VDestroy", "VRename", "VUpdate", "CreateBtree", "Destroy", "DropIndex",
+        "DropTable", "DropTrigger", "IntegrityCk", "LoadAnalysis", "ParseSchema", "SqlExec", "Vacuum",
+    )
+)  # fmt: skip
+_RELEVANT_OPCODES: Final = OPEN_OPCODES | _CALL_OPCODES | _OPAQUE_OPCODES | {"Clear", "VOpen"}
+# These virtual tables compute their rows without a statement.
+_SELF_CONTAINED_TABLES: Final = ("json_each", "json_tree", DATA_VERSION_TABLE)
+_OBJECTS: Final = """SELECT rootpage, CAST(tbl_name AS BLOB), CAST(sql AS BLOB) FROM {}.sqlite_schema
+    WHERE type <> 'trigger'"""
+_SCHEMA_TABLES: Final = {(0, 1): "sqlite_schema", (1, 1): "sqlite_temp_schema"}
+
+
+class Program(NamedTuple):
+    """The tables that a compiled statement opens and the functions that it calls, in lower case."""
+
+    opened_tables: frozenset[str]
+    written_tables: frozenset[str]
+    functions: frozenset[str]
+
+
+def list_instructions(connection: apsw.Connection, sql: str, parameters: Any) -> Iterator[Any]:
+    """Compile a statement without running it, and yield the rows of EXPLAIN. Raises one of COMPILE_ERRORS.
+
+    A pragma can take effect when it is compiled. The caller must not pass one without the authorizer.
+    """
+    if not sqltext.analyze(sql).is_single:
+        raise ValueError("more than one statement")
+    cursor = connection.cursor()
+    try:
+        yield from cursor.execute(sql, parameters or None, explain=1, can_cache=False)
+    finally:
+        cursor.close(True)
+
+
+class ProgramReader:
+    """Reads the programs of statements for one schema of one connection."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        """Load the root pages and definitions of the tables. The authorizer must be disabled."""
+        self._connection = connection
+        self._table_by_root = dict(_SCHEMA_TABLES)
+        self._definitions: dict[str, list[str]] = {}  # of each view, and each table with its indexes
+        for number, schema in enumerate(("main", "temp") if is_private(connection) else ("main",)):
+            rows: Any = connection.execute(_OBJECTS.format(schema)).fetchall()
+            for root_page, name, sql in rows:
+                table = self._table_by_root[number, root_page] = name.decode(errors="replace").lower()
+                self._definitions.setdefault(table, []).append((sql or b"").decode(errors="replace"))
+        self._collations: frozenset[str] | None = None
+
+    def compile(self, sql: str, parameters: Any = ()) -> list[Any] | None:
+        """Return the instructions that ``read`` needs, or None if the statement is invalid or huge."""
+        try:
+            listing = list(islice(list_instructions(self._connection, sql, parameters), MAX_INSTRUCTIONS))
+        except COMPILE_ERRORS:
+            return None
+        return None if len(listing) == MAX_INSTRUCTIONS else [row for row in listing if row[1] in _RELEVANT_OPCODES]
+
+    def read(self, instructions: list[Any] | None) -> Program | None:
+        """Return the facts of a compiled statement, or None if it may do anything. The authorizer must be disabled."""
+        if instructions is None:
+            return None
+        opened: set[str] = set()
+        written: set[str] = set()
+        functions: set[str] = set()
+        for _, opcode, first, second, third, operand, *_ in instructions:
+            if opcode in _CALL_OPCODES:
+                functions.add(sqltext.fold_case(operand.rpartition("(")[0]))  # as in "lower(1)"
+                continue
+            if opcode in OPEN_OPCODES:
+                table = self._table_by_root.get((third, second))
+            elif opcode == "Clear":
+                table = self._table_by_root.get((second, first))
+            else:
+                table = self._self_contained_table(operand) if opcode == "VOpen" else None
+            if table is None:
+                return None
+            opened.add(table)
+            if opcode in {"OpenWrite", "Clear"}:
+                written.add(table)
+        return Program(frozenset(opened), frozenset(written), frozenset(functions))
+
+    def _self_contained_table(self, address: str) -> str | None:
+        """Return the name of the virtual table at ``address``, if it is known to run no statement."""
+        if not self._definitions:
+            return ""  # no virtual table can reach anything through an empty schema
+        for name in _SELF_CONTAINED_TABLES:
+            if name not in self._definitions:
+                instructions = self.compile(f"SELECT * FROM {name}") or ()  # noqa: S608
+                if [row[5] for row in instructions] == [address]:
+                    return name
+        return None
+
+    def unlisted_functions(self, program: Program) -> Iterator[str]:
+        """Yield names that the definitions of the opened tables may call, although ``program`` shows no call.
+
+        An inline function never shows. The functions of a generated column do not show while the plan
+        takes the column from an index, and ANALYZE can change that plan.
+        """
+        for table in program.opened_tables:
+            for words in map(definition_words, self._definitions.get(table, ())):
+                has_generated_column = ("as", "(") in pairwise(words)
+                yield from (*words, "->", "->>") if has_generated_column else INLINE_FUNCTIONS.intersection(words)
+
+    def collations(self) -> frozenset[str]:
+        """Return the collations that a statement may use without failing to compile. The authorizer must be disabled.
+
+        These are the connection's own, and those of the schema, because SQLite silently plans without
+        an index whose collation is missing.
+        """
+        if self._collations is None:
+            names = {sqltext.fold_case(str(name)) for _, name in self._connection.execute("PRAGMA collation_list")}
+            for definitions in self._definitions.values():
+                for words in map(definition_words, definitions):
+                    names.update(name for word, name in pairwise(words) if word == "collate")
+            self._collations = frozenset(names)
+        return self._collations
+
+
+def definition_words(sql: str) -> list[str]:
+    """Return the tokens of a definition, unquoted and in lower case."""
+    return [sqltext.unquote(word) for word in sqltext.token_texts(sqltext.fold_case(sql))]
