@@ -21,7 +21,7 @@ from tests.kit.fakes.sql import FakeSql
 
 FRAGMENTS = [
     *(";", ";", "\n", "\n", " ", "'", '"', "`", "[", "]", "--", "/*", "*/", "-", "/", "x"),
-    *("CREATE TRIGGER ", "END", " END;", "SELECT 1"),
+    *("CREATE TRIGGER ", "END", " END;", "SELECT 1", "\nINSERT ", ";\n"),
 ]
 SCHEMA = """
     CREATE TABLE t (a UNIQUE, b);

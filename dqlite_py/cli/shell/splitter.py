@@ -73,6 +73,9 @@ def split_input(lines: Iterable[str], *, refuses_truncation: bool = False) -> It
             raise InvalidInput(number, "SQL cannot contain a null character. In a string, write it as char(0)")
         if line == INPUT_PAUSE or (splitter.is_idle and not splitter.closer and line.lstrip().startswith(".")):
             yield number, line
+        elif splitter.is_idle and not splitter.closer and _is_one_insert(line):
+            splitter.line_end = "\n"
+            yield number, SingleStatement(line)
         else:
             yield from splitter.feed(number, line)
     last = list(splitter.take())
@@ -82,6 +85,11 @@ def split_input(lines: Iterable[str], *, refuses_truncation: bool = False) -> It
             "the file ends inside a statement or comment. If it is not truncated, end it with a semicolon or */",
         )
     yield from last
+
+
+def _is_one_insert(line: str) -> bool:
+    """Return whether a line is exactly one INSERT. This is the fast path for the rows of a dump."""
+    return line.startswith("INSERT ") and line.endswith(";\n") and sqltext.statement_end(line) == len(line) - 1
 
 
 def _may_be_truncated(last: str) -> bool:
@@ -105,7 +113,7 @@ class _Splitter:
     def __init__(self) -> None:
         self._first_line = 0
         self.closer = ""  # of the string, name or comment in which the last line ended
-        self._line_end = "\n"  # of the last line that ended outside of a string
+        self.line_end = "\n"  # of the last line that ended outside of a string
         self._parts: list[str] = []  # the text since the last semicolon
         self._trigger: list[str] = []  # the text before it, if that is an unfinished trigger
 
@@ -120,8 +128,8 @@ class _Splitter:
             self.closer = "" if closer else self.closer
         start, semicolons = 0, list(self._semicolons(line))
         if self.closer in {"", "*/"} and line.endswith(("\n", "\r")):
-            self._line_end = "\r\n" if line.endswith("\r\n") else line[-1]
-            line = line.removesuffix(self._line_end) + "\n"
+            self.line_end = "\r\n" if line.endswith("\r\n") else line[-1]
+            line = line.removesuffix(self.line_end) + "\n"
         for end in semicolons:
             self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
             start += len(self._parts[-1])
@@ -142,7 +150,7 @@ class _Splitter:
         text = "".join(self._trigger + self._parts)
         self._parts, self._trigger = [], []
         if not sqltext.is_empty(text.rstrip()):
-            yield self._first_line, SingleStatement(text.replace(self._line_end, "\n"))
+            yield self._first_line, SingleStatement(text.replace(self.line_end, "\n"))
 
     def _add(self, number: int, text: str) -> None:
         if self.is_idle:
