@@ -1,0 +1,29 @@
+"""The complete list of accepted differences from ``sqlite3``.
+
+Each is an error or a documented default. The comparison counts every use, and checks the state that
+an accepted error leaves behind.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class Accepted(Enum):
+    # Errors. Each needs its cause in the program, and must leave the data unchanged.
+    LOCKED = "SQLITE_BUSY while another transaction may hold the write lock (sql.md, Transactions)"
+    CONFLICT = "a transaction is aborted after another commit, a restore or a leader change (sql.md, Retries)"
+    OTHER_ERROR = "a statement reports its own error where sqlite3 first reports SQLITE_BUSY"
+    RESTORE_REFUSED = "a restore refuses a schema that uses a replaced built-in (sql.md, Python functions)"
+    FILE_REFUSED = "`.read` refuses invalid UTF-8, or a pragma or BEGIN that its transaction would void (sql-shell.md)"
+    ARGUMENT_REFUSED = "`dqlite-py run` refuses `autocommit` before Python 3.12, as sqlite3 does"
+
+    # Another state of the database. The model reruns the transaction there, and requires equal results.
+    MOVED = "a transaction continues on a state in which its reads are the same (sql.md, Read transactions)"
+    REPLAYED = "a transaction is replayed with the same results after a leader change (sql.md, Retries)"
+
+    # Documented defaults (sql.md, Different behaviour). The model applies them and compares the rest.
+    EARLY_BEGIN = "WITH, a blob write, IMMEDIATE and SERIALIZABLE begin a transaction, but not under `dqlite-py run`"
+    NO_TRANSACTION = "COMMIT and ROLLBACK do nothing without a transaction, except under `dqlite-py run` and in Hrana"
+    ATOMIC_FAILURE = "a call that fails outside a transaction changes nothing and leaves no transaction open"
+    INTERNAL_ROWS = "the counters omit the internal rows of FTS and of DROP TABLE"
