@@ -31,6 +31,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.versions import version_at
+from dqlite_py.sqlite.user.programs import NeedsCallbacks
 from dqlite_py.sqlite.user.statements import DEFAULT_CONNECTION_STATE, run_direct_query
 from dqlite_py.sqlite.user.table_access import TableSet
 
@@ -274,14 +275,20 @@ class InlineQueryRunner:
             if request.HasField("connection")
             else DEFAULT_CONNECTION_STATE
         )
-        result = run_direct_query(session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late)
+        parameters, registered = runs[0] if runs else (), values.decode_registered_names(request)
+        try:
+            result = run_direct_query(
+                session, statement.sql, parameters, state, is_late=self._is_late, registered=registered
+            )
+        except NeedsCallbacks:
+            return None  # it may only have failed to compile under the limits of this connection
         if result is None:  # SQLite failed the query; a reader thread reports the reason
             return None
         packed = self._pack(result.rows)
         if len(packed) > unary_query.MAX_SHORT_RESULT_BYTES:
             return None
         self._runs_long = False
-        return _encoded_header(result.columns, result.read_tables), packed
+        return _encoded_header(result.columns, result.read_tables, registered is not None), packed
 
     def _is_late(self) -> bool:
         if self._cpu_deadline is None:  # most queries finish before the progress handler runs
@@ -300,12 +307,18 @@ def _resolve(promise: Promise[pb.QueryResponse], outcome: pb.QueryResponse | Bas
 
 
 @lru_cache(maxsize=256)
-def _encoded_header(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet) -> bytes:
+def _encoded_header(
+    columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet, needs_no_callbacks: bool
+) -> bytes:
     """Serialize the part of a query response that lists its columns and the tables that it read.
 
     The result is cached, because serializing it takes longer than looking up a row.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
-    response = pb.QueryResponse(columns=values.encode_columns(described), tables=values.encode_tables_read(reads))
+    response = pb.QueryResponse(
+        columns=values.encode_columns(described),
+        tables=values.encode_tables_read(reads),
+        needs_no_callbacks=needs_no_callbacks,
+    )
     encoded: bytes = response.SerializeToString()
     return encoded

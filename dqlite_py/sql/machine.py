@@ -26,6 +26,7 @@ from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.authorizer import schema_hash
+from dqlite_py.sqlite.user.programs import NeedsCallbacks
 from dqlite_py.sqlite.user.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
 from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
@@ -51,6 +52,9 @@ _ENTRY_METADATA: Final = SQLITE_VERSION.encode()
 TRANSACTION_TOO_LARGE_MESSAGE: Final = (
     f"the transaction changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of "
     "pages. Nothing was committed: split it into smaller transactions"
+)
+_NEEDS_TRANSACTION_MESSAGE: Final = (
+    "a statement may need the client's functions. Nothing was committed: run it in an interactive transaction"
 )
 
 # These errors fail the whole request, not just one statement.
@@ -172,6 +176,8 @@ class SqlMachine:
                 outcome = self._execute_once(session, command)
         except StatementError as error:
             raise command.cpu_deadline.reword_error_if_cancelled(error) from error
+        except NeedsCallbacks:
+            raise whole_request_error(SQLITE_BUSY_SNAPSHOT, _NEEDS_TRANSACTION_MESSAGE) from None
         except BUG_EXCEPTIONS as error:
             raise log_bug_as_internal_error(error) from error
         if command.memory is not None:
@@ -223,7 +229,7 @@ class SqlMachine:
         if command.reads:
             holds = self.write_history.are_reads_current(command.reads, tables)
         else:
-            version = command.expected_version
+            version = 0 if command.HasField("callbacks") else command.expected_version
             holds = not version or (version == version_at(self._last_index) and not written)
         if not holds:
             raise whole_request_error(
@@ -245,6 +251,7 @@ class SqlMachine:
             continue_on_error=request.each,
             state=values.decode_write_connection_state(request, self._version()),
             may_write=True,
+            registered=values.decode_registered_names(request),
         )
         before_bytes = database_size_bytes(session) if self._quota_bytes else 0
         response, writes = pb.ExecuteResponse(), False

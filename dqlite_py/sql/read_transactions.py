@@ -73,18 +73,22 @@ class ReadTransaction:
                 raise SnapshotLost
             return await self._calls_or_rows(request, caller)
         self._stop_calling()
-        if request.HasField("callbacks"):
-            calling, stream = CallingStatement[None](request.callbacks, self._limits), self._new_stream(request, caller)
-            self._calling = calling, stream
-            calling.start(self._start(request, caller, stream, calling))
-            return await self._calls_or_rows(request, caller)
         stream = self._new_stream(request, caller)
         try:
             await self._start(request, caller, stream)
         except BaseException:
             stream.close()
             raise
-        return stream
+        if not stream.needs_callbacks:
+            return stream
+        stream.close()
+        plain = pb.QueryRequest()
+        plain.CopyFrom(request)
+        plain.ClearField("callbacks")  # they are installed now, so the stream must not refuse the query
+        calling, stream = CallingStatement[None](request.callbacks, self._limits), self._new_stream(plain, caller)
+        self._calling = calling, stream
+        calling.start(self._start(request, caller, stream, calling))
+        return await self._calls_or_rows(request, caller)
 
     async def _calls_or_rows(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
         """Wait until the query with callbacks needs its client or has ended, and return what to send."""

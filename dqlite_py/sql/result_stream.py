@@ -32,6 +32,7 @@ from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sql.versions import version_at
+from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG, Row, StatementError, StatementRunner
 from dqlite_py.sqlite.user.table_access import TableSet
 from dqlite_py.system import time_slices
@@ -96,6 +97,9 @@ class ResultStream:
         self._unspooled = admission.unspooled_row_quota
         self._unspooled_bytes = 0  # charged to that quota for the chunk being sent
         self.version = 0  # the database version that the query read
+        # The client's functions that are not installed, and whether they have kept the query from running.
+        self.registered: RegisteredNames | None = values.decode_registered_names(request)
+        self.needs_callbacks = False
         self._request = request
         self._spool = spool
         self._now_s = now_s
@@ -144,6 +148,7 @@ class ResultStream:
             deadline=self._cpu_deadline,
             max_result_bytes=_ANY_SIZE,
             state=values.decode_query_connection_state(request, self.version),
+            registered=self.registered,
         )
 
         def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
@@ -167,6 +172,8 @@ class ResultStream:
             self._columns, self._tables = result.columns, self._tables_of(statements)
         except _RowLimitReached:
             pass
+        except NeedsCallbacks:
+            self.needs_callbacks = True
         except StatementError as error:
             if flow is None or not flow.has_sent_rows:
                 self._restart()
@@ -196,7 +203,7 @@ class ResultStream:
         self._queue.clear()
         self._memory.release_all()
         self._put_bytes, self._put_files = self._taken_bytes, self._taken_files
-        self._columns, self._error = [], None
+        self._columns, self._error, self.needs_callbacks = [], None, False
         self._pending_rows.clear()
         self._tables = None
         self._chunk_bytes = FIRST_CHUNK_BYTES
@@ -326,6 +333,7 @@ class ResultStream:
             version=self.version,
             columns=values.encode_columns(self._columns),
             tables=values.encode_tables_read(self._tables),
+            needs_no_callbacks=self._request.HasField("callbacks") and not self.needs_callbacks,
         )
         is_first, size_bytes = True, 0
         async for packed in self._chunks():

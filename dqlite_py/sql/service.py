@@ -459,6 +459,10 @@ class SqlService:
     async def _query_keyspace(
         self, request: pb.QueryRequest, state: AuthState, caller: Caller | None, stream: ResultStream
     ) -> None:
+        if stream.registered is not None:
+            # This database has no schema, so only the query itself can name a function or a collation.
+            stream.registered = stream.registered.mentioned_in(request.statement.sql)
+
         def run(tables: Mapping[str, VirtualTableSource]) -> None:
             with connect_virtual_tables(tables) as session:
                 cancel_with_current_read(session)

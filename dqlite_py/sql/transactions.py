@@ -53,8 +53,9 @@ from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.sqlite.user.client_functions import guarded
+from dqlite_py.sqlite.user.client_functions import guarded, has_client_functions
 from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.sqlite.user.statements import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_AUTH,
@@ -101,6 +102,7 @@ class _OpenTransaction:
     tables: TableSet = NO_TABLES  # the tables that may have changed
     tenant: str = ""
     has_committed_rows: bool = False  # the latest request is a query with the same rows on the committed state
+    has_functions: bool = False  # a statement has needed the client's functions, so all later ones get them
     calling: CallingStatement[pb.TransactResponse] | None = None  # the statement that waits for the client
 
     def take_connection_state(self, request: pb.TransactRequest) -> ConnectionState | None:
@@ -374,38 +376,48 @@ class LeaderTransactions:
     async def _run_with_callbacks(
         self, transaction: _OpenTransaction, request: pb.TransactRequest
     ) -> pb.TransactResponse:
-        """Start or resume a statement that may call its client. Return its next calls, or its result."""
-        if not transaction.may_read:
-            return pb.TransactResponse(error=values.encode_error(_CALLBACKS_NEED_READ), open=True)
+        """Start or resume a statement that has callbacks. Return its next calls, or its result."""
         calling = transaction.calling
         if request.HasField("execute_with_callbacks"):
+            plain = pb.TransactRequest()
+            plain.CopyFrom(request)
+            plain.execute.CopyFrom(request.execute_with_callbacks.statement)
+            if not transaction.has_functions:
+                with suppress(NeedsCallbacks):
+                    names = values.decode_registered_names(request.execute_with_callbacks)
+                    return await self._run(transaction, plain, names)
+                transaction.has_functions = True
             try:
                 await transaction.writer.wait_until_confirmed()  # the arguments of a call are rows too
             except TransactionEnded:
                 return rolled_back_response()
             calling = transaction.calling = CallingStatement(request.execute_with_callbacks.callbacks, self._limits)
-            calling.start(self._run_until_timeout(transaction, request, calling))
+            calling.start(self._run_until_timeout(transaction, plain, calling))
         elif calling is None or not calling.resume(request.function_result):
             return pb.TransactResponse(error=values.encode_error(UNEXPECTED_RESULT_ERROR), open=True)
-        if (calls := await calling.next_calls()) is not None:
-            return pb.TransactResponse(function_calls=calls, open=True)
-        transaction.calling = None
-        return calling.outcome()
+        while (calls := await calling.next_calls()) is not None:
+            if transaction.may_read:
+                return pb.TransactResponse(function_calls=calls, open=True)
+            calling.resume(pb.FunctionResult(failed=True))
+        transaction.calling, response = None, calling.outcome()
+        if calling.has_called and not transaction.may_read and response.HasField("error"):
+            response.error.CopyFrom(values.encode_error(_CALLBACKS_NEED_READ))
+        return response
 
     async def _run_until_timeout(
         self, transaction: _OpenTransaction, request: pb.TransactRequest, calling: CallingStatement[pb.TransactResponse]
     ) -> pb.TransactResponse:
         """Run a statement with callbacks. If its client is too slow, release the write lock at once."""
-        plain = pb.TransactRequest()
-        plain.CopyFrom(request)
-        plain.execute.CopyFrom(request.execute_with_callbacks.statement)
-        response = await self._run(transaction, plain)
+        response = await self._run(transaction, request)
         if not calling.timeout_reason:
             return response
         transaction.writer.roll_back()
         return rolled_back_response(f"{calling.timeout_reason}. Nothing was committed")
 
-    async def _run(self, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.TransactResponse:
+    async def _run(
+        self, transaction: _OpenTransaction, request: pb.TransactRequest, registered: RegisteredNames | None = None
+    ) -> pb.TransactResponse:
+        """Run a request. Raises NeedsCallbacks, without effect, if it may need one of the ``registered`` functions."""
         writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
         cpu_deadline.stopped = False  # an earlier interrupt was for a finished statement
 
@@ -425,7 +437,7 @@ class LeaderTransactions:
                 if request.HasField("batch"):
                     _run_batch(session, transaction, request, batch)
                     return None
-                result = _run_one(session, transaction, request)
+                result = _run_one(session, transaction, request, registered)
             finally:
                 transaction.temporaries.end_request(session)
             transaction.has_committed_rows = snapshot is not None and early_reads.has_same_rows(
@@ -434,7 +446,7 @@ class LeaderTransactions:
             return result
 
         try:
-            result = await writer.run(partial(_run_job, transaction, transaction.calling, job))
+            result = await writer.run(partial(_run_job, transaction, transaction.calling, job, registered=registered))
             return pb.TransactResponse(result=result, results=batch, open=True)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
@@ -493,8 +505,11 @@ def _run_job(
     calling: CallingStatement[pb.TransactResponse] | None,
     job: Callable[[SqlConnection], T],
     session: SqlConnection,
+    registered: RegisteredNames | None = None,
 ) -> T:
     """(on the writer thread) Run a job of a transaction, with the client's callbacks if ``calling`` is given."""
+    if registered is not None and has_client_functions(session):
+        raise NeedsCallbacks  # an earlier transaction has installed functions, which may be outdated
 
     def run() -> T:
         if calling is not None:
@@ -535,8 +550,13 @@ def _may_be_provisional(response: pb.TransactResponse) -> bool:
     return all(result.rows_affected and not result.columns for result in response.results or [response.result])
 
 
-def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.Result:
-    """(on the writer thread) Run a statement or write a blob; raises StatementError."""
+def _run_one(
+    session: SqlConnection,
+    transaction: _OpenTransaction,
+    request: pb.TransactRequest,
+    registered: RegisteredNames | None = None,
+) -> pb.Result:
+    """(on the writer thread) Run a statement or write a blob; raises StatementError or NeedsCallbacks."""
     writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
     statements = StatementRunner(
         session,
@@ -547,6 +567,7 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         may_return_rows=transaction.may_read,
         state=transaction.take_connection_state(request),
         may_write=True,
+        registered=registered,
     )
     assert isinstance(writer.machine, SqlMachine)
     writer.machine.write_intent.before_statement(session, statements, request.execute.sql)
@@ -559,6 +580,9 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         raise whole_request_error(SQLITE_MISUSE, released_errors.UNKNOWN_REQUEST, pb.Reason.UNKNOWN_REQUEST)
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
+    except NeedsCallbacks:
+        writer.machine.write_intent.after_statement(writes=False)
+        raise
     except StatementError as error:
         if (tables := statements.tables_written_despite(error)) != NO_TABLES:
             transaction.record_write(tables)

@@ -10,6 +10,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
+from dqlite_py.sqlite.user.programs import NeedsCallbacks
 from dqlite_py.sqlite.user.statements import (
     SQLITE_INTERRUPT,
     SQLITE_MISUSE,
@@ -42,7 +43,8 @@ def run_short_query(
     response = run_buffered_query(session, request, version, MAX_SHORT_RESULT_BYTES, cpu_deadline)
     if response is None or response.error.code in {SQLITE_INTERRUPT, SQLITE_TOOBIG}:
         return pb.QueryResponse(unfinished=True), False
-    return response, not cpu_deadline.is_expired()
+    has_run = response.needs_no_callbacks or not request.HasField("callbacks")
+    return response, has_run and not cpu_deadline.is_expired()
 
 
 def run_query_batch(
@@ -56,11 +58,18 @@ def run_query_batch(
     cpu_deadline, left_bytes = (CpuDeadline(request.timeout_ms, limit_s, tenant=tenant), MAX_BATCH_RESULT_BYTES)
     cpu_deadline.start()
     responses = []
+    callbacks = request.callbacks if request.HasField("callbacks") else None
     for statement in (request.statement, *request.more):
-        single = pb.QueryRequest(statement=statement, connection=request.connection, packs_rows=request.packs_rows)
+        single = pb.QueryRequest(
+            statement=statement, connection=request.connection, packs_rows=request.packs_rows, callbacks=callbacks
+        )
         response = run_buffered_query(session, single, version, left_bytes, cpu_deadline)
         if response is None:
-            response = pb.QueryResponse(error=values.encode_error(NEEDS_LEADER_ERROR))
+            response = pb.QueryResponse(
+                error=values.encode_error(NEEDS_LEADER_ERROR), needs_no_callbacks=callbacks is not None
+            )
+        if callbacks is not None and not response.needs_no_callbacks:
+            return response, False
         responses.append(response)
         left_bytes -= response.ByteSize()
     responses[0].more.extend(responses[1:])
@@ -73,29 +82,35 @@ def run_buffered_query(
     """(on a reader thread) Run a query and return all its rows in one response.
 
     Return None if the query uses an SQL index that a different SQLite version has built. Such a
-    query must run on the leader.
+    query must run on the leader. The response is empty if the query may need the request's callbacks.
 
     ``version`` is the database's version, from which ``PRAGMA data_version`` is computed. The
     caller must obtain it before opening the read transaction.
     """
+    registered = values.decode_registered_names(request)
     statements = StatementRunner(
         session,
         is_late=deadline.is_expired,
         deadline=deadline,
         max_result_bytes=max_bytes,
         state=values.decode_query_connection_state(request, version),
+        registered=registered,
     )
     statement = request.statement
     try:
         result = statements.run(statement.sql, values.decode_parameters(statement))
+    except NeedsCallbacks:
+        return pb.QueryResponse()
     except StatementError as error:
-        return pb.QueryResponse(error=values.encode_error(error))
+        return pb.QueryResponse(error=values.encode_error(error), needs_no_callbacks=registered is not None)
     touched = statements.table_access()
     if touched.uses_other_version_index:
         return None
     rows = result.rows[: request.max_rows or None]
     response = pb.QueryResponse(
-        columns=values.encode_columns(result.columns), tables=values.encode_tables_read(touched.read_tables)
+        columns=values.encode_columns(result.columns),
+        tables=values.encode_tables_read(touched.read_tables),
+        needs_no_callbacks=registered is not None,
     )
     if request.packs_rows:
         response.packed_rows = msgpack.packb(rows)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 import msgpack
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.programs import RegisteredNames
 from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
     SQLITE_BUSY,
@@ -19,6 +21,7 @@ from dqlite_py.sqlite.user.statements import (
     Value,
 )
 from dqlite_py.sqlite.user.table_access import TableSet
+from dqlite_py.sqltext import fold_case
 from dqlite_py.system.time_slices import wait_if_slice_expired
 
 _VALUES_PER_SLICE: Final = 1000
@@ -105,6 +108,29 @@ def decode_write_connection_state(
     if request.HasField("connection"):
         return decode_connection_state(request.connection, version)
     return ConnectionState(data_version=version, is_legacy_client=True)
+
+
+def decode_registered_names(
+    request: pb.QueryRequest | pb.ExecuteRequest | pb.TransactRequest.ExecuteWithCallbacks,
+) -> RegisteredNames | None:
+    """Return the names in the callbacks of a request, or None if it has no callbacks."""
+    if not request.HasField("callbacks"):
+        return None
+    encoded = request.callbacks.SerializeToString()
+    return (_cached_names if len(encoded) <= _MAX_CACHED_CALLBACKS_BYTES else _decode_names)(encoded)
+
+
+def _decode_names(encoded: bytes) -> RegisteredNames:
+    callbacks = pb.Callbacks.FromString(encoded)
+    return RegisteredNames(
+        frozenset(fold_case(one.name) for one in callbacks.functions if one.kind < pb.Function.COLLATION),
+        frozenset(fold_case(one.name) for one in callbacks.functions if one.kind == pb.Function.COLLATION),
+        bool(callbacks.limits) or any(one.kind > pb.Function.COLLATION for one in callbacks.functions),
+    )
+
+
+_MAX_CACHED_CALLBACKS_BYTES: Final = 16 << 10
+_cached_names: Final = lru_cache(64)(_decode_names)  # a client sends the same message with each statement
 
 
 def encode_tables_read(read: TableSet) -> pb.Tables | None:

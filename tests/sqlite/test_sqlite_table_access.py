@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import patch
 
 import apsw
 import pytest
 
+from dqlite_py.sqlite.user import programs
 from dqlite_py.sqlite.user.authorizer import Authorizer
 from dqlite_py.sqlite.user.statements import StatementError, StatementRunner, run_direct_query
 from dqlite_py.sqlite.user.table_access import TableSet, tables_overlap, union_tables
@@ -71,15 +73,13 @@ def test_a_cached_statement_still_reports_its_tables(session: apsw.Connection, s
 
 
 def test_a_query_is_explained_once_for_each_schema(session: apsw.Connection) -> None:
-    def compilations() -> int:
-        before = session.cache_stats()["no_cache"]
-        run(session, "SELECT t FROM log")
-        return session.cache_stats()["no_cache"] - before
-
-    run(session, "SELECT 1")
-    assert [compilations(), compilations()] == [1, 0]
-    run(session, "CREATE TABLE other(a)")
-    assert [compilations(), compilations()] == [1, 0]
+    with patch.object(programs, "list_instructions", wraps=programs.list_instructions) as explained:
+        for schemas in (1, 2):
+            for _ in range(3):
+                run(session, "SELECT t FROM log")
+                StatementRunner(session, is_late=bool, max_result_bytes=0).run("INSERT INTO log VALUES (1)")
+            assert explained.call_count == schemas
+            session.execute(f"CREATE TABLE other{schemas}(a)")
 
 
 def test_a_query_that_is_too_long_to_cache_reads_all_tables(session: apsw.Connection) -> None:

@@ -7,7 +7,8 @@ temporary objects only on a connection that belongs to one client.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, Final, Protocol
 
@@ -22,6 +23,7 @@ from dqlite_py.sqlite.user.extension_guard import ExtensionGuard
 from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
 from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
 from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
+from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.sqlite.user.reindex import SchemaCache
 from dqlite_py.sqlite.user.schema_identity import SchemaHasher
 from dqlite_py.sqlite.user.table_access import MAX_CACHED_STATEMENTS, TableAccess
@@ -61,6 +63,9 @@ _CONNECTION_PRAGMAS = ("foreign_keys", *BOOLEAN_PRAGMAS)
 _WRITE_PRAGMAS = (  # pragmas that change the database itself, or last for a transaction
     "application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version",
 )  # fmt: skip
+# Their results depend on the connection's functions or collations, although their programs call none.
+_REGISTRATION_PRAGMAS: Final = frozenset(("collation_list", "function_list", "optimize", "table_list"))
+_SCHEMA_VERBS: Final = frozenset(("ALTER", "ANALYZE", "CREATE", "DROP", "REINDEX"))
 _JOURNAL_MODE_WAL = ("journal_mode", "wal")  # many programs set this, and it is always the case
 _ONE_REQUEST: Final = (
     "each request is one transaction. Use the driver's transactions, or add `transaction` to the HTTP URL"
@@ -286,6 +291,57 @@ class Authorizer:
         else:
             programs = self._schema.programs(self._connection)
             touched.add_program(programs.read(programs.compile(self.sql, self._parameters)))
+
+    def require_unaffected_by(self, names: RegisteredNames) -> None:
+        """Raise NeedsCallbacks if a client's registrations may affect the current statement, which has not run yet.
+
+        The verdict holds for the schema of the last refresh. Any doubt counts as an effect, including a
+        compile error.
+        """
+        touched = self.table_access
+        if names.affects_all_statements:
+            raise NeedsCallbacks
+        if touched.callable_for != (self._schema.token, self.state.settings):
+            self._find_callable_functions(touched)
+        if touched.callable_functions is None or not touched.callable_functions.isdisjoint(names.functions):
+            raise NeedsCallbacks
+        if names.collations:
+            with self._disabled():
+                if not self._schema.programs(self._connection).collations().isdisjoint(names.collations):
+                    raise NeedsCallbacks
+
+    def _find_callable_functions(self, touched: TableAccess) -> None:
+        """Compile the current statement without running it, and record the functions that it may call."""
+        touched.callable_for = touched.callable_functions = None
+        if len(self.sql) > _MAX_CACHED_SQL_BYTES or sqltext.analyze(self.sql).first_word in _SCHEMA_VERBS:
+            return  # a second compilation would be in vain, or would be repeated for each execution
+        with self._disabled():
+            compiled_for = self._schema.refresh(self._connection), self.state.settings
+            programs = self._schema.programs(self._connection)
+        touched.reported_functions.clear()
+        instructions = programs.compile(self.sql, self._parameters)
+        self.denial_reason, self._writes = "", 0
+        if instructions is None:
+            return  # it may compile with other parameters or functions
+        with self._disabled():
+            program = programs.read(instructions)
+        touched.callable_for = compiled_for
+        if program is None or touched.evaluates_any_table or _REGISTRATION_PRAGMAS & touched.object_names:
+            return
+        touched.callable_functions = program.functions.union(
+            touched.reported_functions, programs.unlisted_functions(program)
+        )
+        touched.compiled_for = compiled_for
+        touched.add_program(program)
+
+    @contextmanager
+    def _disabled(self) -> Iterator[None]:
+        """Allow the server's own statements in the ``with`` block."""
+        was_enabled, self.enabled = self.enabled, False
+        try:
+            yield
+        finally:
+            self.enabled = was_enabled
 
     def refresh_schema(self, connection: apsw.Connection) -> None:
         """Update the cached facts about the schema, and the limits derived from it, if it changed."""

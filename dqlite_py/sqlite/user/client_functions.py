@@ -11,13 +11,13 @@ that they call, they get the built-in's result, so no client can observe or stee
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from enum import IntEnum
 from functools import lru_cache, partial
 from itertools import count
 from traceback import clear_frames
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import apsw
 
@@ -25,14 +25,14 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.user import bounded_functions
 from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.sqlite.user.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
 from dqlite_py.sqlite.user.statements import StatementError
-from dqlite_py.sqlite.writers import schema_source
+from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext import callees
 from dqlite_py.sqltext.callees import Callee
 from dqlite_py.vfs.checksums import DamagedPageError
 
 MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install
-MAX_NAME_BYTES: Final = 255  # SQLite's limit for a function
 MAX_ARGUMENTS: Final = 127
 # The limits that a client may lower. The others would also stop the rollback of a failed statement.
 LIMITS: Final = (
@@ -41,9 +41,11 @@ LIMITS: Final = (
     apsw.SQLITE_LIMIT_VARIABLE_NUMBER, apsw.SQLITE_LIMIT_TRIGGER_DEPTH,
 )  # fmt: skip
 _UNGUARDED: Final = nullcontext()
-_DEFINITIONS: Final = "SELECT CAST(sql AS BLOB) FROM {} WHERE type IN ('table', 'index') AND sql NOT NULL"
+_DEFINITIONS: Final = """SELECT type, CAST(tbl_name AS BLOB), CAST(sql AS BLOB) FROM {}
+    WHERE type IN ('table', 'index') AND rootpage AND sql NOT NULL"""
 _SCHEMA_TABLES: Final = ("sqlite_master", "sqlite_temp_master")
 _CANNOT_IGNORE: Final = "the authorizer returned SQLITE_IGNORE for a part of {}: return SQLITE_OK or SQLITE_DENY"
+_Definition: TypeAlias = tuple[str, bytes, bytes]  # the schema table, and the SQL of a table and of it or its index
 
 
 class Kind(IntEnum):
@@ -118,8 +120,8 @@ class ClientFunctions:
         self._indexes: dict[Registration, int] = {}  # the installed registrations, with their positions
         self._installations = 0
         self._replaced: set[Callee] = set()  # every built-in that was ever replaced here
-        self._restricted: set[Callee] = set()  # the functions that the statement may not add to a definition
-        self._restricted_uses: Counter[Callee] = Counter()  # in definitions, before the statement
+        self._restricted: set[str] = set()  # the functions that the statement may not add to a definition
+        self._definitions: set[_Definition] = set()  # before the statement
         self._is_changing_schema = False
         self._client: FunctionClient | None = None
         self._instances = count(1)
@@ -229,12 +231,12 @@ class ClientFunctions:
         self._restrict_functions()
 
     def _restrict_functions(self) -> None:
-        """Choose the functions that another connection may define differently, and count their uses."""
+        """Choose the functions that another connection may define differently, and note where they may be used."""
         restricted = self._replaced
         if self._authorizer.extensions.lacking():  # the names of such an extension's functions are unknown
             restricted = restricted | {registration.callee for registration in self._indexes}
-        self._restricted = {callee for callee in restricted if callee.kind == "function"}
-        self._restricted_uses = self._count_restricted_uses()
+        self._restricted = {callee.name for callee in restricted if callee.kind == "function"}
+        self._definitions = self._read_definitions()
 
     def check_statement(self) -> None:
         """Raise apsw.Error if the statement that has just run must be undone.
@@ -249,33 +251,38 @@ class ClientFunctions:
             self.restore_limits()
             was_enabled, self._authorizer.enabled = self._authorizer.enabled, False
             try:
-                added = self._count_restricted_uses() - self._restricted_uses
+                old, new = self._definitions, self._read_definitions()
             finally:
                 self._authorizer.enabled = was_enabled
-            for callee in added:
+            for name in self._count_restricted_calls(new - old) - self._count_restricted_calls(old - new):
                 reason = (
                     "this connection has replaced the server's function of that name: register yours under another name"
-                    if callee in self._replaced
+                    if Callee("function", name) in self._replaced
                     else "it may be a function of an extension that the leader lacks. Start all servers with the same "
                     "--sql-extension"
                 )
-                raise apsw.SQLError(f"a table or an index cannot use {callee.name}(), because {reason}")
+                raise apsw.SQLError(f"a table or an index cannot use {name}(), because {reason}")
 
-    def _count_restricted_uses(self) -> Counter[Callee]:
-        """Count the calls of restricted functions in the definitions of tables and indexes.
+    def _read_definitions(self) -> set[_Definition]:
+        """Return the definitions of all tables and indexes, if any function is restricted.
 
         Temporary ones count too, because a connection without the client's functions may restore them.
         """
-        functions, query = self._restricted, _DEFINITIONS.format(schema_source(self._connection))
-        uses: Counter[Callee] = Counter()
-        for (definition,) in self._connection.execute(query).fetchall() if functions else ():
-            assert isinstance(definition, bytes)
-            sql = sqltext.fold_case(definition.decode(errors="replace"))
-            if any(callee.name in sql for callee in functions):
-                words = callees.lower_case_words(sql)
-                words = ["table" if word == "on" else word for word in words]  # CREATE INDEX i ON name(...)
-                uses.update(callee for callee in callees.find_callees(words) if callee in functions)
-        return uses
+        definitions: set[_Definition] = set()
+        for schema in _SCHEMA_TABLES if is_private(self._connection) else _SCHEMA_TABLES[:1]:
+            rows: Any = self._connection.execute(_DEFINITIONS.format(schema)).fetchall() if self._restricted else ()
+            tables = {name.lower(): (schema, sql) for kind, name, sql in rows if kind == "table"}
+            definitions.update((*tables.get(name.lower(), (schema, b"")), sql) for _, name, sql in rows)
+        return definitions
+
+    def _count_restricted_calls(self, definitions: Iterable[_Definition]) -> Counter[str]:
+        calls: Counter[str] = Counter()
+        for _, *definition in definitions:
+            table, sql = (text.decode(errors="replace") for text in definition)
+            if mentioned := self._restricted.intersection((*lower_case_words(sql), *OPERATOR_FUNCTIONS)):
+                called = functions_in_definition(table, sql)
+                calls.update(mentioned if called is None else filter(mentioned.__contains__, called))
+        return calls
 
     # --- installing -------------------------------------------------------------------------------
     def _install(self, registrations: Sequence[Registration]) -> None:
@@ -393,6 +400,12 @@ def guarded(connection: object) -> AbstractContextManager[None]:
     assert isinstance(connection, apsw.Connection)
     functions = Authorizer.for_connection(connection).client_functions
     return functions.guarding() if isinstance(functions, ClientFunctions) else _UNGUARDED
+
+
+def has_client_functions(connection: object) -> bool:
+    """Return whether a client's functions have been installed on the connection."""
+    assert isinstance(connection, apsw.Connection)
+    return Authorizer.for_connection(connection).client_functions is not None
 
 
 def _require_valid(registration: Registration) -> None:

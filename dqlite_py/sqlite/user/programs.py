@@ -8,6 +8,7 @@ functions of indexes, constraints and generated columns.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +18,7 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE
 from dqlite_py.sqlite.writers import is_private
 
+MAX_NAME_BYTES: Final = 255  # SQLite's limit for a function
 MAX_INSTRUCTIONS: Final = 10_000  # listing these takes about 15 ms
 # SQLite compiles these functions into other instructions, so EXPLAIN shows no call.
 INLINE_FUNCTIONS: Final = frozenset(("coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood"))
@@ -24,6 +26,7 @@ OPEN_OPCODES: Final = frozenset(("OpenRead", "OpenWrite", "ReopenIdx"))
 COMPILE_ERRORS: Final = (
     apsw.SQLError, apsw.AuthError, apsw.TooBigError, apsw.BindingsError, KeyError, OverflowError, TypeError, ValueError,
 )  # fmt: skip
+OPERATOR_FUNCTIONS: Final = ("->", "->>")  # the only names that a call spells with several tokens
 _CALL_OPCODES: Final = frozenset(("Function", "PureFunc", "AggStep", "AggInverse", "AggValue", "AggFinal"))
 # These run code that the listing does not show, or change the schema.
 _OPAQUE_OPCODES: Final = frozenset(
@@ -46,6 +49,24 @@ class Program(NamedTuple):
     opened_tables: frozenset[str]
     written_tables: frozenset[str]
     functions: frozenset[str]
+
+
+class RegisteredNames(NamedTuple):
+    """The functions and collations that a client has registered, in lower case."""
+
+    functions: frozenset[str]
+    collations: frozenset[str]
+    affects_all_statements: bool = False  # the client has an authorizer or limits
+
+    def mentioned_in(self, sql: str) -> RegisteredNames | None:
+        """Return the registrations that may affect ``sql`` in a database without a schema, or None if none can."""
+        words = {*lower_case_words(sql), *OPERATOR_FUNCTIONS}
+        names = self._replace(functions=self.functions & words, collations=self.collations & words)
+        return names if any(names) else None
+
+
+class NeedsCallbacks(Exception):
+    """The statement has not run, because it may depend on something that its client has registered."""
 
 
 def list_instructions(connection: apsw.Connection, sql: str, parameters: Any) -> Iterator[Any]:
@@ -78,21 +99,22 @@ class ProgramReader:
         self._collations: frozenset[str] | None = None
 
     def compile(self, sql: str, parameters: Any = ()) -> list[Any] | None:
-        """Return the instructions that ``read`` needs, or None if the statement is invalid or huge."""
+        """Return the first instructions of a statement, or None if it does not compile."""
         try:
-            listing = list(islice(list_instructions(self._connection, sql, parameters), MAX_INSTRUCTIONS))
+            return list(islice(list_instructions(self._connection, sql, parameters), MAX_INSTRUCTIONS))
         except COMPILE_ERRORS:
             return None
-        return None if len(listing) == MAX_INSTRUCTIONS else [row for row in listing if row[1] in _RELEVANT_OPCODES]
 
     def read(self, instructions: list[Any] | None) -> Program | None:
         """Return the facts of a compiled statement, or None if it may do anything. The authorizer must be disabled."""
-        if instructions is None:
+        if instructions is None or len(instructions) == MAX_INSTRUCTIONS:
             return None
         opened: set[str] = set()
         written: set[str] = set()
         functions: set[str] = set()
-        for _, opcode, first, second, third, operand, *_ in instructions:
+        for _, opcode, first, second, third, operand, *_ in (
+            row for row in instructions if row[1] in _RELEVANT_OPCODES
+        ):
             if opcode in _CALL_OPCODES:
                 functions.add(sqltext.fold_case(operand.rpartition("(")[0]))  # as in "lower(1)"
                 continue
@@ -116,7 +138,7 @@ class ProgramReader:
         for name in _SELF_CONTAINED_TABLES:
             if name not in self._definitions:
                 instructions = self.compile(f"SELECT * FROM {name}") or ()  # noqa: S608
-                if [row[5] for row in instructions] == [address]:
+                if [row[5] for row in instructions if row[1] == "VOpen"] == [address]:
                     return name
         return None
 
@@ -127,9 +149,11 @@ class ProgramReader:
         takes the column from an index, and ANALYZE can change that plan.
         """
         for table in program.opened_tables:
-            for words in map(definition_words, self._definitions.get(table, ())):
+            for words in map(lower_case_words, self._definitions.get(table, ())):
                 has_generated_column = ("as", "(") in pairwise(words)
-                yield from (*words, "->", "->>") if has_generated_column else INLINE_FUNCTIONS.intersection(words)
+                yield from (
+                    (*words, *OPERATOR_FUNCTIONS) if has_generated_column else INLINE_FUNCTIONS.intersection(words)
+                )
 
     def collations(self) -> frozenset[str]:
         """Return the collations that a statement may use without failing to compile. The authorizer must be disabled.
@@ -140,12 +164,41 @@ class ProgramReader:
         if self._collations is None:
             names = {sqltext.fold_case(str(name)) for _, name in self._connection.execute("PRAGMA collation_list")}
             for definitions in self._definitions.values():
-                for words in map(definition_words, definitions):
+                for words in map(lower_case_words, definitions):
                     names.update(name for word, name in pairwise(words) if word == "collate")
             self._collations = frozenset(names)
         return self._collations
 
 
-def definition_words(sql: str) -> list[str]:
-    """Return the tokens of a definition, unquoted and in lower case."""
+def functions_in_definition(table_sql: str, sql: str) -> list[str] | None:
+    """Return the name of each call in the stored definition of a table, or of an index on the table ``table_sql``.
+
+    SQLite reports the calls while it creates the object in an empty database. There, each word of the
+    definition names a function and a collation. Returns None if SQLite refuses the definition.
+    """
+    calls: list[str] = []
+
+    def record(operation: int, _first: str | None, second: str | None, *_: str | None) -> int:
+        if operation == apsw.SQLITE_FUNCTION:
+            calls.append(sqltext.fold_case(second or ""))
+        return apsw.SQLITE_OK
+
+    statements, placeholder = dict.fromkeys((table_sql, sql)), lambda *_: 0
+    if not all(sqltext.analyze(statement).is_single for statement in statements):
+        return None
+    with closing(apsw.Connection(":memory:")) as scratch, suppress(*COMPILE_ERRORS):
+        for word in {word for statement in statements for word in lower_case_words(statement)}:
+            if len(word.encode()) <= MAX_NAME_BYTES:
+                scratch.create_scalar_function(word, placeholder, deterministic=True)
+                scratch.create_collation(word, placeholder)
+        scratch.authorizer = record
+        for statement in statements:
+            calls.clear()
+            scratch.execute(statement)
+        return calls
+    return None
+
+
+def lower_case_words(sql: str) -> list[str]:
+    """Return the tokens of ``sql``, unquoted and in lower case."""
     return [sqltext.unquote(word) for word in sqltext.token_texts(sqltext.fold_case(sql))]

@@ -43,6 +43,7 @@ from dqlite_py.sqlite.user.integrity import is_structure_sound
 from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.sqlite.user.parameters import PositionalStatement
+from dqlite_py.sqlite.user.programs import RegisteredNames
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableAccess, TableSet
 from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
 from dqlite_py.vfs.checksums import DamagedPageError
@@ -145,6 +146,7 @@ class StatementRunner:
         state: ConnectionState | None = None,
         may_write: bool = False,
         deadline: StatementDeadline | None = None,
+        registered: RegisteredNames | None = None,
     ) -> None:
         """Prepare to run one request's statements on the apsw ``connection``.
 
@@ -152,7 +154,8 @@ class StatementRunner:
         the user's own savepoints. With ``savepoints`` or ``continue_on_error``, a failed statement
         is rolled back alone. ``state`` has the client's pragma settings and counters; without it
         the previous ones stay in effect. With ``may_write``, row changes are recorded in the
-        database's change log if that is enabled.
+        database's change log if that is enabled. ``registered`` has the client's functions that are
+        not installed: ``run`` raises NeedsCallbacks for a statement that may need one.
 
         SQLite calls ``is_late`` between steps to check for a timeout, and the watchdog thread
         checks ``deadline``.
@@ -176,7 +179,7 @@ class StatementRunner:
         self._late = self._defers_keys = False
         self._is_schema_fresh = False  # the authorizer's cached schema is current
         self._in_savepoint = self._between_runs = False  # each run may have its own savepoint
-        self._deadline, self._may_write = deadline, may_write
+        self._deadline, self._may_write, self._registered = deadline, may_write, registered
         # State of the running or the last statement:
         self._execution: SupervisedStatement | None = None
         self._positional: PositionalStatement | None = None
@@ -320,6 +323,8 @@ class StatementRunner:
         authorizer.begin(sql, runs[0] if runs else ())
         can_cache = authorizer.limits.begin(sql, runs, authorizer.table_access, self._deadline)
         self._execution = authorizer.limits.supervised_statement
+        if self._registered is not None:
+            authorizer.require_unaffected_by(self._registered)
         if self._only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
@@ -816,11 +821,13 @@ def run_direct_query(
     state: ConnectionState = DEFAULT_CONNECTION_STATE,
     *,
     is_late: Callable[[], bool] | None = None,
+    registered: RegisteredNames | None = None,
 ) -> DirectQueryResult | None:
     """Run one query on the caller's thread, on a read-only connection outside of a transaction.
 
     Returns None if the statement is rejected, must run on the leader, or has too large a result.
-    Raises apsw.Error for a failure that the statement did not cause.
+    Raises apsw.Error for a failure that the statement did not cause, and NeedsCallbacks if the query
+    may need one of the ``registered`` functions, which are not installed.
 
     Pass the timeout check ``is_late`` when calling from the event loop. The query is then
     interrupted after a small number of SQLite's VM steps or when ``is_late`` returns True, and the
@@ -830,14 +837,14 @@ def run_direct_query(
     authorizer = Authorizer.for_connection(connection)
     if is_late is None:
         authorizer.state.apply(state)
-        return _run_direct_query(connection, authorizer, sql, parameters, None)
+        return _run_direct_query(connection, authorizer, sql, parameters, None, registered)
     authorizer.inline_limits = authorizer.inline_limits or InlineLimits(
         connection, authorizer, authorizer.limits.functions
     )
     authorizer.inline_limits.begin(state, is_late)
     execution = STATEMENT_SUPERVISOR.start(connection, authorizer.inline_limits)
     try:
-        return _run_direct_query(connection, authorizer, sql, parameters, execution)
+        return _run_direct_query(connection, authorizer, sql, parameters, execution, registered)
     finally:
         STATEMENT_SUPERVISOR.finish(execution)
         authorizer.limits.functions.end_statement()
@@ -850,6 +857,7 @@ def _run_direct_query(
     sql: str,
     parameters: Parameters,
     inline: SupervisedStatement | None,
+    registered: RegisteredNames | None,
 ) -> DirectQueryResult | None:
     tracer = _SingleStatementTracer(authorizer)
     cursor = connection.cursor()
@@ -858,6 +866,8 @@ def _run_direct_query(
     try:
         refresh_schema_for_pragma(connection, rewritten)
         authorizer.begin(rewritten, parameters)
+        if registered is not None:
+            authorizer.require_unaffected_by(registered)
         cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG)
         if inline is None:
             rows = _fetch(cursor, _CHUNK_ROWS, MAX_DIRECT_RESULT_BYTES)
@@ -866,7 +876,10 @@ def _run_direct_query(
             rows = _fetch(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
         if authorizer.call_count != tracer.authorizer_calls:
             tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
-        if rows is None or authorizer.final_table_access(connection).uses_other_version_index:
+        touched = authorizer.final_table_access(connection)
+        # Without a transaction, the query may have run on a newer schema than its verdict is for.
+        is_verdict_stale = registered is not None and touched.callable_for != touched.compiled_for
+        if rows is None or touched.uses_other_version_index or is_verdict_stale:
             cursor.close(True)
             return None
     except BaseException as error:

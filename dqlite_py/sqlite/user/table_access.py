@@ -15,6 +15,7 @@ import apsw
 
 from dqlite_py.sqlite.user.function_costs import CostlyCalls
 from dqlite_py.sqlite.user.programs import Program
+from dqlite_py.sqltext import fold_case
 
 TableSet: TypeAlias = frozenset[str] | None
 """A set of lower-case table names, or None for all tables."""
@@ -25,7 +26,7 @@ SCHEMA_TABLE: Final = "sqlite_schema"
 MAX_CACHED_STATEMENTS: Final = 256
 _SCHEMAS: Final = ("sqlite_master", SCHEMA_TABLE)
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
-_NO_TABLE_ACCESS: Final = (apsw.SQLITE_SELECT, apsw.SQLITE_FUNCTION, apsw.SQLITE_RECURSIVE)
+_NO_TABLE_ACCESS: Final = (apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE)
 _TABLE_IS_SECOND: Final = (apsw.SQLITE_ALTER_TABLE, apsw.SQLITE_CREATE_INDEX, apsw.SQLITE_CREATE_TEMP_INDEX)
 _GROWS_SCHEMA: Final = (
     *_TABLE_IS_SECOND,
@@ -67,6 +68,9 @@ class TableAccess:
     is_final: bool = False
     compiled_for: object = None  # the schema and the settings with which it last ran
     has_program: bool = False  # the sets include the tables of the program for ``compiled_for``
+    reported_functions: set[str] = field(default_factory=set)  # by the authorizer, in lower case
+    callable_functions: frozenset[str] | None = None  # all that it may call; None if it may call any
+    callable_for: object = None  # the schema and the settings for which ``callable_functions`` holds
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
     changes_schema: bool = False
     # The facts from which ``connection_limits`` derives the statement's limits.
@@ -93,6 +97,8 @@ class TableAccess:
             self.written_tables = union_tables(self.written_tables, _written(name))
         elif operation == apsw.SQLITE_PRAGMA and name in _SCHEMA_PRAGMAS:
             self.read_tables = union_tables(self.read_tables, frozenset((SCHEMA_TABLE,)))
+        elif operation == apsw.SQLITE_FUNCTION:
+            self.reported_functions.add(fold_case(second))
         elif operation == apsw.SQLITE_SAVEPOINT:
             self.is_savepoint = True
         elif operation not in _NO_TABLE_ACCESS:
