@@ -40,7 +40,7 @@ from dqlite_py.client.connection import open_connection
 from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.http.h2 import frames
 from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.session import DriverSession
+from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Settings
 from harness.processes import Cluster, ServerProcess, addresses, eventually
 from harness.products import TOKEN, Address, Dqlite, Options
@@ -443,7 +443,7 @@ def driver_overhead_us(url: str) -> dict[str, float]:
             return dialled[-1]
 
         servers = FailoverClient(settings, lambda at: GrpcTransport(at, replaying, secure=False))
-        return open_connection(DriverSession(settings, servers))
+        return open_connection(Session(settings, servers))
 
     with closing(opened_as(autocommit=True)) as plain, closing(opened_as()) as of_orm:
         send_request = partial(plain.execute, "SELECT value FROM item WHERE id = ?", (5,))

@@ -44,7 +44,7 @@ from dqlite_py.session.exceptions import (
     Warning,  # noqa: A004 - PEP 249's name
 )
 from dqlite_py.session.rows import Row
-from dqlite_py.session.session import DriverSession
+from dqlite_py.session.session import Session
 from dqlite_py.session.values import (
     BINARY,
     DATETIME,
@@ -128,7 +128,7 @@ class Connecting(Awaitable[AsyncConnection]):
     later, inside the running event loop.
     """
 
-    def __init__(self, opened: Callable[[], DriverSession]) -> None:
+    def __init__(self, opened: Callable[[], Session]) -> None:
         self._opened = opened
         self._connection: AsyncConnection | None = None
 

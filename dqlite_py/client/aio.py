@@ -8,12 +8,11 @@ from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
+from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.session.exceptions import Error
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.scripts import execute_script
-from dqlite_py.session.session import DriverSession, ParameterValues
-from dqlite_py.session.statements import raise_if_several_statements
+from dqlite_py.session.session import Session
+from dqlite_py.session.statements import ParameterValues
 
 T = TypeVar("T")
 
@@ -26,8 +25,8 @@ class AsyncConnection(ConnectionProperties):
     connection commits at the end of the block, or rolls back after an exception, and stays open.
     """
 
-    def __init__(self, session: DriverSession) -> None:
-        self.session = session
+    def __init__(self, session: Session) -> None:
+        self.session, self.emulation = session, Sqlite3Emulation(session)
         self.turn = asyncio.Lock()  # serializes calls, so that responses match requests
         self.row_factory: RowFactory | None = None
         """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
@@ -35,13 +34,13 @@ class AsyncConnection(ConnectionProperties):
     @property
     def autocommit(self) -> int:
         """Whether each statement commits by itself; see ``Connection.autocommit``."""
-        return self.session.autocommit_value
+        return self.emulation.autocommit_value
 
     async def set_autocommit(self, value: int) -> None:
         """Set ``autocommit``. Setting it to True commits the open transaction."""
-        if value is True and not self.session.autocommit and self.in_transaction:
+        if value is True and not self.emulation.autocommit and self.in_transaction:
             await self.commit()
-        self.session.set_autocommit_value(value)
+        self.emulation.set_autocommit_value(value)
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""
@@ -67,7 +66,7 @@ class AsyncConnection(ConnectionProperties):
 
         A blob cannot change its size. Create one of N bytes with the SQL function ``zeroblob(N)``.
         """
-        return await AsyncBlob(self.session, table, column, row, self.turn).open()
+        return await AsyncBlob(self.emulation, table, column, row, self.turn).open()
 
     async def changes(self, *tables: str, since: str = "") -> AsyncFeed:
         """Open a change feed: an async iterator of committed transactions.
@@ -84,12 +83,12 @@ class AsyncConnection(ConnectionProperties):
     async def commit(self) -> None:
         """Commit the open transaction; see ``Connection.commit``."""
         async with self.turn:
-            await self.session.commit()
+            await self.emulation.commit()
 
     async def rollback(self) -> None:
         """Roll back the open transaction, if there is one."""
         async with self.turn:
-            await self.session.rollback()
+            await self.emulation.rollback()
 
     async def close(self) -> None:
         """Close the connection. An open transaction is rolled back."""
@@ -118,32 +117,23 @@ class AsyncCursor(CursorState):
     """
 
     def __init__(self, connection: AsyncConnection) -> None:
-        super().__init__(connection.session, connection.row_factory)
+        super().__init__(connection.emulation, connection.row_factory)
         self.connection: AsyncConnection = connection
         """The connection that created this cursor."""
 
     async def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor. See ``Cursor.execute``."""
-
-        def execute(session: DriverSession) -> Coroutine[Any, Any, ResultSet]:
-            run = session.execute_with_functions if session.functions.is_needed else session.execute
-            return run(sql, parameters, consistency)
-
-        try:
-            self._set_result(await self._run(execute))
-        except Error as error:
-            raise_if_several_statements(sql, error)
-            raise
+        self._set_result(await self._run(lambda emulation: emulation.execute(sql, parameters, consistency)))
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
-        self._set_result(await self._run(lambda s: s.execute_many(sql, parameters)))
+        self._set_result(await self._run(lambda emulation: emulation.execute_many(sql, parameters)))
         return self
 
     async def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
-        await self._run(lambda s: execute_script(s, script))
+        await self._run(lambda emulation: emulation.execute_script(script))
         self._set_result(ResultSet())
         return self
 
@@ -182,7 +172,7 @@ class AsyncCursor(CursorState):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _run(self, call: Callable[[DriverSession], Coroutine[Any, Any, T]]) -> T:
+    async def _run(self, call: Callable[[Sqlite3Emulation], Coroutine[Any, Any, T]]) -> T:
         self._reset()
         async with self.connection.turn:
-            return await call(self.connection.session)
+            return await call(self._emulation)

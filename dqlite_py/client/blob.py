@@ -8,10 +8,11 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
 from typing import Any, Self, overload
 
+from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
-from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.session.session_state import SQLITE_READONLY
+from dqlite_py.session.statements import MAX_REQUEST_BYTES
 from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier
 
@@ -36,7 +37,7 @@ class AsyncBlob:
 
     def __init__(
         self,
-        session: DriverSession,
+        emulation: Sqlite3Emulation,
         table: str,
         column: str,
         rowid: int,
@@ -50,7 +51,7 @@ class AsyncBlob:
         """
         self._readonly = readonly
         self._closed = False
-        self._session = session
+        self._emulation, self._session = emulation, emulation.session
         self._lock = lock
         self._target = sql_pb2.TransactRequest.WriteBlob(table=table, column=column, rowid=rowid)
         self._query = f"FROM main.{quote_identifier(table)} WHERE rowid = ?"
@@ -104,7 +105,7 @@ class AsyncBlob:
             raise ValueError("data longer than blob length")
         if data:
             async with self._lock:
-                await self._session.write_blob(self._write_requests(data))
+                await self._session.write_blob(self._write_requests(data), begins=not self._emulation.autocommit)
         self._position += len(data)
 
     def seek(self, offset: int, origin: int = io.SEEK_SET) -> None:
@@ -149,7 +150,7 @@ class AsyncBlob:
     async def _fetch_row(self, query: str, *values: Any) -> tuple[Any, ...]:
         parameters = [UnadaptedValue(value) for value in values]
         async with self._lock:
-            rows = await self._session.execute(f"{query} {self._query}", parameters)
+            rows = await self._emulation.execute(f"{query} {self._query}", parameters)
         fetched = await rows.fetch()
         if not fetched or fetched[0][0] is None:
             raise generic_sqlite_error(f"no such rowid: {self._target.rowid}")

@@ -15,6 +15,7 @@ from threading import RLock
 from typing import Any, Final, Literal, Never, Self, TypeVar, cast, overload
 
 from dqlite_py.client.blob import AsyncBlob, Blob
+from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.client.extensions import require_extension
 from dqlite_py.client.feed import AsyncFeed, Feed
 from dqlite_py.client.network import open_session
@@ -24,10 +25,9 @@ from dqlite_py.pb.sql_pb2 import Function
 from dqlite_py.session import backup, exceptions, forks
 from dqlite_py.session.restore import temporary_database_copy
 from dqlite_py.session.rows import NO_ROWS, Description, ResultSet, Row
-from dqlite_py.session.scripts import execute_script
-from dqlite_py.session.session import DriverSession, ParameterValues
+from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Settings
-from dqlite_py.session.statements import raise_if_several_statements
+from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.transport import run_blocking
 from dqlite_py.session.values import make_row_converter, strip_column_type
 
@@ -66,7 +66,7 @@ class Target(str):
     """
 
     __slots__ = ("open_session",)
-    open_session: Callable[[dict[str, Any]], DriverSession]  # takes the settings
+    open_session: Callable[[dict[str, Any]], Session]  # takes the settings
 
 
 def url_settings(url: str | PathLike[str], given: dict[str, Any]) -> Settings:
@@ -99,17 +99,18 @@ class _Uninitialized:
 class ConnectionProperties:
     """The properties and methods that ``Connection`` and ``AsyncConnection`` share."""
 
-    session: DriverSession = cast(Any, _Uninitialized("Connection"))
+    session: Session = cast(Any, _Uninitialized("Connection"))
+    emulation: Sqlite3Emulation = cast(Any, _Uninitialized("Connection"))
 
     @property
     def text_factory(self) -> TextFactory:
         """The function that converts TEXT values: ``str``, or a callable that takes UTF-8 bytes."""
-        factory: TextFactory = self.session.text_factory
+        factory: TextFactory = self.emulation.text_factory
         return factory
 
     @text_factory.setter
     def text_factory(self, value: TextFactory) -> None:
-        self.session.text_factory = value
+        self.emulation.text_factory = value
 
     @property
     def total_changes(self) -> int:
@@ -136,16 +137,14 @@ class ConnectionProperties:
         return within 10 seconds, and must not use this connection. If it is ``deterministic``, a
         statement calls it only once for the same arguments, and an index may use it.
         """
-        if local := self._register(Function.SCALAR, name, narg, func, deterministic=deterministic):
-            local.set_function(name, narg, func, deterministic=deterministic)
+        self._register(Function.SCALAR, name, narg, func, deterministic=deterministic)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
 
         It runs as described for ``create_function``.
         """
-        if local := self._register(Function.AGGREGATE, name, n_arg, aggregate_class):
-            local.set_aggregate(name, n_arg, aggregate_class)
+        self._register(Function.AGGREGATE, name, n_arg, aggregate_class)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register a window function: a class with ``step``, ``value``, ``inverse`` and
@@ -153,22 +152,18 @@ class ConnectionProperties:
 
         It runs as described for ``create_function``.
         """
-        if local := self._register(Function.WINDOW, name, num_params, aggregate_class):
-            local.set_window_function(name, num_params, aggregate_class)
+        self._register(Function.WINDOW, name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
         """Register a Python function that compares two strings as a collation.
 
         It runs as described for ``create_function``. BINARY cannot be replaced.
         """
-        if local := self._register(Function.COLLATION, name, 0, callback):
-            local.set_collation(name, callback)
+        self._register(Function.COLLATION, name, 0, callback)
 
-    def _register(self, kind: Any, name: str, argument_count: int, target: Any, *, deterministic: bool = False) -> Any:
-        """Record a registration. Return the embedded member's registry, or None without one."""
+    def _register(self, kind: Any, name: str, argument_count: int, target: Any, *, deterministic: bool = False) -> None:
         self._require_open()
         self.session.functions.register(kind, name, argument_count, target, deterministic=deterministic)
-        return self.session.app_functions
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
         """Call ``authorizer`` for each operation of a statement, as ``sqlite3`` does; None removes it.
@@ -230,8 +225,8 @@ class Connection(ConnectionProperties):
 
     _run: CoroutineRunner = staticmethod(run_blocking)
 
-    def __init__(self, database: str | PathLike[str] | DriverSession, *arguments: Any, **settings: Any) -> None:
-        if isinstance(database, DriverSession):  # the caller connects it
+    def __init__(self, database: str | PathLike[str] | Session, *arguments: Any, **settings: Any) -> None:
+        if isinstance(database, Session):  # the caller connects it
             self.session = database
         else:
             given = named_arguments(arguments, settings)
@@ -241,6 +236,7 @@ class Connection(ConnectionProperties):
             else:
                 self.session = open_session(url_settings(database, given))
             _connect_or_close(self.session)
+        self.emulation = Sqlite3Emulation(self.session)
         self._progress_handler: tuple[Callable[[], Any], int] | None = None  # with its interval
         self.row_factory: RowFactory | None = None
         """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
@@ -296,13 +292,13 @@ class Connection(ConnectionProperties):
         (``LEGACY_TRANSACTION_CONTROL``), as in ``sqlite3``. Unlike in ``sqlite3``, this -1 is falsy
         whenever writes begin a transaction, so ``if connection.autocommit`` gives the right result.
         """
-        return self.session.autocommit_value
+        return self.emulation.autocommit_value
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
-        if value is True and not self.session.autocommit and self.in_transaction:
+        if value is True and not self.emulation.autocommit and self.in_transaction:
             self.commit()
-        self.session.set_autocommit_value(value)
+        self.emulation.set_autocommit_value(value)
 
     @property
     def isolation_level(self) -> str | None:
@@ -315,14 +311,14 @@ class Connection(ConnectionProperties):
           change.
         - None: each statement commits by itself, unless the program has executed ``BEGIN``.
         """
-        return None if self.session.autocommit else self.session.isolation_level
+        return None if self.emulation.autocommit else self.emulation.isolation_level
 
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
         level = self.session.settings.with_changes(isolation_level=value).isolation_level
-        if level is None and not self.session.autocommit and self.in_transaction:
+        if level is None and not self.emulation.autocommit and self.in_transaction:
             self.commit()
-        self.session.autocommit, self.session.isolation_level = level is None, level
+        self.emulation.set_mode(level, autocommit=level is None)
 
     @property
     def closed(self) -> bool:
@@ -370,7 +366,7 @@ class Connection(ConnectionProperties):
         """
         if name != "main":
             raise exceptions.OperationalError(f"no such table: {name}.{table}")
-        blob = AsyncBlob(self.session, table, column, row, readonly=readonly)
+        blob = AsyncBlob(self.emulation, table, column, row, readonly=readonly)
         return Blob(self.run(blob.open()), self.run)
 
     def changes(self, *tables: str, since: str = "") -> Feed:
@@ -473,15 +469,14 @@ class Connection(ConnectionProperties):
         functions, category = self.session.functions, sqlite3.SQLITE_LIMIT_LENGTH
 
         def trace(sql: str, *chunks: Any) -> None:
-            if callback is None or functions.is_repeating:
-                return
+            assert callback is not None
             if not expanded:
                 callback(sql)
                 return
-            for parameters in chunks or [()]:
-                trace_statement(callback, functions.limits.get(category, SQLITE_LIMITS[category]), sql, parameters)
+            for chunk in chunks or [None]:
+                trace_statement(callback, functions.limits.get(category, SQLITE_LIMITS[category]), sql, chunk)
 
-        self.session.trace = trace
+        self.emulation.trace = None if callback is None else trace
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Call ``progress_handler`` every 50 ms while a statement or a fetch waits for a server.
@@ -534,11 +529,11 @@ class Connection(ConnectionProperties):
         been committed. If the call is interrupted, for example by KeyboardInterrupt, call it again
         to complete the commit or learn why it failed.
         """
-        self.run(self.session.commit())
+        self.run(self.emulation.commit())
 
     def rollback(self) -> None:
         """Roll back the open transaction, if there is one."""
-        self.run(self.session.rollback())
+        self.run(self.emulation.rollback())
 
     def close(self) -> None:
         """Close the connection. An open transaction is rolled back."""
@@ -573,7 +568,7 @@ def backup_to_cluster(source: sqlite3.Connection, target: Connection, options: d
         target.restore(staged)
 
 
-def _connect_or_close(session: DriverSession) -> None:
+def _connect_or_close(session: Session) -> None:
     try:
         run_blocking(session.connect())
     except BaseException:
@@ -581,7 +576,7 @@ def _connect_or_close(session: DriverSession) -> None:
         raise
 
 
-def open_connection(session: DriverSession, factory: Callable[..., Connection] = Connection) -> Connection:
+def open_connection(session: Session, factory: Callable[..., Connection] = Connection) -> Connection:
     """Check that a session's database responds, and wrap the session in a connection.
 
     Raises OperationalError if no server responds or the database does not exist.
@@ -591,7 +586,7 @@ def open_connection(session: DriverSession, factory: Callable[..., Connection] =
 
 
 def call_factory(
-    name: str, opener: Callable[[dict[str, Any]], DriverSession], arguments: Sequence[Any], keywords: dict[str, Any]
+    name: str, opener: Callable[[dict[str, Any]], Session], arguments: Sequence[Any], keywords: dict[str, Any]
 ) -> Connection:
     """Create a connection with the ``factory`` among the arguments, as ``sqlite3.connect`` does.
 
@@ -630,7 +625,7 @@ class CursorState:
     _rows: ResultSet | None = cast(Any, _Uninitialized("Cursor"))
     _is_converting = False  # a converter is running, and must not use this cursor
 
-    def __init__(self, session: DriverSession, row_factory: RowFactory | None) -> None:
+    def __init__(self, emulation: Sqlite3Emulation, row_factory: RowFactory | None) -> None:
         self._require_idle()
         self.arraysize: int = 1
         """The number of rows that ``fetchmany`` returns by default."""
@@ -640,7 +635,7 @@ class CursorState:
         """The rowid of the row that ``execute`` last inserted through this cursor."""
         self.row_factory: RowFactory | None = row_factory
         """The function that builds each row; initially that of the connection."""
-        self._session = session
+        self._emulation, self._session = emulation, emulation.session
         self._rows = NO_ROWS
         self._description: Description | None = None
         self._convert_row: Callable[[tuple[Any, ...]], tuple[Any, ...]] | None = None
@@ -675,10 +670,9 @@ class CursorState:
         self.rowcount = rows.rowcount
         description, self._convert_row = rows.description, None
         if description is not None:
-            session = self._session
-            detect_types = session.settings.detect_types
-            if detect_types or session.text_factory is not str:
-                self._convert_row = make_row_converter(description, session.text_factory, detect_types)
+            detect_types, text_factory = self._session.settings.detect_types, self._emulation.text_factory
+            if detect_types or text_factory is not str:
+                self._convert_row = make_row_converter(description, text_factory, detect_types)
                 if detect_types & PARSE_COLNAMES:
                     description = tuple((strip_column_type(one[0]), *one[1:]) for one in description)
         self._description = description
@@ -714,7 +708,7 @@ class Cursor(CursorState):
     def __init__(self, connection: Connection) -> None:
         if not isinstance(connection, Connection):
             raise TypeError(f"a cursor needs a dqlite_py.Connection, not {type(connection).__name__}")
-        super().__init__(connection.session, connection.row_factory)
+        super().__init__(connection.emulation, connection.row_factory)
         self.connection: Connection = connection
         """The connection that created this cursor."""
         self.run: CoroutineRunner = connection.run_statement
@@ -729,25 +723,19 @@ class Cursor(CursorState):
         """
         if self._rows is not NO_ROWS:
             self._reset()
-        session = self._session
-        execute = session.execute_with_functions if session.functions.is_needed else session.execute
-        try:
-            self._set_result(self.connection.run_statement(execute(sql, parameters, consistency)))
-        except exceptions.Error as error:
-            raise_if_several_statements(sql, error)
-            raise
+        self._set_result(self.connection.run_statement(self._emulation.execute(sql, parameters, consistency)))
         return self
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
         self._reset()
-        self._set_result(self.connection.run_statement(self._session.execute_many(sql, parameters)))
+        self._set_result(self.connection.run_statement(self._emulation.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         self._reset()
-        self.connection.run_statement(execute_script(self._session, script))
+        self.connection.run_statement(self._emulation.execute_script(script))
         self._set_result(ResultSet())
         return self
 

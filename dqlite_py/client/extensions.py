@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dqlite_py import sqltext
 from dqlite_py.session import exceptions
-from dqlite_py.session.session import DriverSession
+from dqlite_py.session.session import Session
 
 
-async def require_extension(session: DriverSession, path: str) -> None:
+async def require_extension(session: Session, path: str) -> None:
     """Raise NotSupportedError unless the connected server has an extension with this file's name."""
     name = sqltext.extension_name(path)
     sql = f"SELECT {sqltext.EXTENSION_VERSION_FUNCTION}(CAST(x'{name.encode().hex()}' AS TEXT))"
-    outside_transaction = DriverSession(session.settings.with_changes(autocommit=True), session.servers)
+    outside_transaction = Session(session.settings, session.servers)
     try:
         ((version,),) = await (await outside_transaction.execute(sql, (), "local")).fetch()
     except exceptions.OperationalError as error:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
-from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.function_calls import report_callback_error
-from dqlite_py.session.values import encode_parameters_into
 from dqlite_py.sqltext.parameters import UP_TO_VARIABLE, ParameterNumbering
 
 
@@ -21,18 +19,12 @@ def implicit_begin_sql(isolation_level: object) -> str:
     return f"BEGIN {mode if mode in {'DEFERRED', 'IMMEDIATE', 'EXCLUSIVE'} else ''}"
 
 
-def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, parameters: Any = ()) -> None:
+def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, chunk: sql_pb2.Statement | None) -> None:
     """Call ``callback`` once for each run of a statement. As in sqlite3, its exceptions are ignored.
 
-    ``parameters`` is a ``sql_pb2.Statement``, or the values of one run. A text that would exceed
-    ``max_bytes`` keeps its placeholders.
+    ``chunk`` has the parameters. A text that would exceed ``max_bytes`` keeps its placeholders.
     """
-    runs: Sequence[sql_pb2.Parameters] = ()
-    if isinstance(parameters, sql_pb2.Statement):
-        runs = parameters.parameters
-    elif parameters:
-        runs = [sql_pb2.Parameters()]
-        encode_parameters_into(runs[0], parameters, sqltext.analyze(sql).parameter_keys)
+    runs = () if chunk is None else chunk.parameters
     for text in (_expand(sql, run) for run in runs) if runs else [sql]:
         is_too_long = len(text.encode(errors="replace")) > max_bytes
         if is_too_long:  # sqlite3's text

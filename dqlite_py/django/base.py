@@ -82,8 +82,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
         """Open a connection in autocommit mode, and run the ``init_command`` statements on it."""
         connection: dqlite_py.client.Connection = dqlite_py.client.connect(**conn_params)
-        connection.session.commits_on_release = False  # a savepoint belongs to its atomic block
-        connection.session.ddl_begins_transaction = True
+        connection.emulation.commits_on_release = False  # a savepoint belongs to its atomic block
+        connection.emulation.ddl_begins_transaction = True
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection

@@ -7,16 +7,20 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import TimeoutError as NotYet
 from contextlib import closing
+from functools import partial
 from typing import Any, Final, Self
 
 from dqlite_py.client import Connecting, Connection, OperationalError
 from dqlite_py.client.connection import call_factory
 from dqlite_py.config import flag_aliases, flag_names, load
-from dqlite_py.embedded.session import InProcessSession, open_async_session
+from dqlite_py.embedded.direct_reads import read_directly
 from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
+from dqlite_py.embedded.transport import AsyncInProcessTransport, InProcessTransport
 from dqlite_py.errors import InvalidSetting, ServerStopped, StartRefused
 from dqlite_py.server.backup_checks import require_valid_backup_settings
 from dqlite_py.session import admin
+from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.session import Policy, Session
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.transport import run_blocking
 from dqlite_py.system.log_fields import InlineFieldsHandler
@@ -141,9 +145,12 @@ class Node:
         files anyway. Raises OperationalError if the member is not running or the database does not
         exist.
         """
-        return call_factory(
-            database, lambda given: InProcessSession(self._settings(database, given), self._running()), (), settings
-        )
+        return call_factory(database, lambda given: self._open_session(self._settings(database, given)), (), settings)
+
+    def _open_session(self, settings: Settings) -> Session:
+        member = self._running()
+        servers = FailoverClient(settings, lambda _address: InProcessTransport(member))
+        return Session(settings, servers, Policy(caches_queries=False, read_directly=partial(read_directly, member)))
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
         """Open an in-process asyncio connection. Await the result, or use it in ``async with``.
@@ -153,7 +160,8 @@ class Node:
         """
         given = self._settings(database, settings)
         member = self._running()
-        return Connecting(lambda: open_async_session(given, member))
+        servers = partial(FailoverClient, given, lambda _address: AsyncInProcessTransport(member))
+        return Connecting(lambda: Session(given, servers(), Policy(caches_queries=False)))
 
     def set_quota(self, database: str, quota_bytes: int) -> None:
         """Limit the size of a database to ``quota_bytes``; 0 removes the limit.

@@ -144,7 +144,7 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
         from dqlite_py.client.tracing import implicit_begin_sql
 
         self._dqlite_isolation_level = None if level is None else str.upper(level)
-        self._dqlite.session.begin_sql = implicit_begin_sql(level)
+        self._dqlite.emulation.begin_sql = implicit_begin_sql(level)
 
     def cursor(self, factory: Any = _LocalCursor) -> Any:
         """Return a cursor that ``factory`` creates."""

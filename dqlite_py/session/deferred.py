@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import exceptions, forks
+from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.function_calls import CallEvaluator
 from dqlite_py.session.rows import ResultSet
@@ -31,7 +31,6 @@ from dqlite_py.session.transaction import (
 from dqlite_py.session.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import quote_identifier
-from dqlite_py.sqltext.transaction_control import TransactionControl
 
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
 _SQLITE_INTERRUPT: Final = 9
@@ -145,39 +144,22 @@ class DeferredTransaction:
     - ``is_replayable``: all of its reads and their results are recorded.
     """
 
-    def __init__(self, servers: FailoverClient, database: str) -> None:
+    def __init__(self, servers: FailoverClient, database: str, max_buffered_bytes: int | None = None) -> None:
         self.reads = ReadSet()
         self.is_lost = False
         self.is_replayable = True
-        self.max_buffered_bytes = MAX_BUFFERED_RESULT_BYTES
+        self.max_buffered_bytes = max_buffered_bytes or MAX_BUFFERED_RESULT_BYTES
         self._servers, self._database = servers, database
         self._stream: CallStream | None = None  # the server retains the snapshot while it is open
         self._streaming: _QueryReply | None = None  # the last result, if it was too large to buffer
         self._is_outdated = False  # an upgrade has found that its reads are no longer current
         self._level: Consistency | None = None  # of the first read; None before it
         self._history = ReplayHistory()
-        self._savepoints: list[str] = []
-        forks.register_fork_listener(self)
 
     @property
-    def is_empty(self) -> bool:
-        """Whether the transaction has neither read anything nor an open savepoint."""
-        return self._level is None and not self._savepoints
-
-    @property
-    def savepoints(self) -> Sequence[str]:
-        """The names of the open savepoints, of which no server knows yet."""
-        return self._savepoints
-
-    def leave_behind(self) -> None:
-        """In a forked child, mark the transaction as lost. It continues in the parent."""
-        self.is_lost = True
-
-    def run_savepoint(self, control: TransactionControl) -> None:
-        """Run SAVEPOINT, RELEASE or ROLLBACK TO. There is nothing to undo, so no server is needed."""
-        if control.verb != "SAVEPOINT" and control.savepoint_key not in self._savepoints:
-            raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
-        control.update_savepoints(self._savepoints)
+    def has_read(self) -> bool:
+        """Whether a query has taken the snapshot."""
+        return self._level is not None
 
     async def read(
         self,
@@ -324,11 +306,11 @@ class DeferredTransaction:
                 "SQLITE_BUSY_SNAPSHOT",
             )
 
-    async def transfer_to(self, transaction: ClientTransaction) -> None:
+    async def transfer_to(self, transaction: ClientTransaction, savepoints: Sequence[str]) -> None:
         """Continue in ``transaction``, which has just begun on the leader with the read set ``reads``.
 
-        Raises TransactionLost with SQLITE_BUSY_SNAPSHOT if a read would now return another result,
-        and without that code if ``transaction`` is lost meanwhile.
+        ``savepoints`` are opened there. Raises TransactionLost with SQLITE_BUSY_SNAPSHOT if a read would
+        now return another result, and without that code if ``transaction`` is lost meanwhile.
         """
         if transaction.are_reads_current or self.reads.all_reads_saw_version(transaction.version):
             for request, response in self._history.steps:
@@ -337,7 +319,9 @@ class DeferredTransaction:
             self._is_outdated = True
             await transaction.rollback()
             self.require_current()
-        for name in self._savepoints:
+        if not self.is_replayable:  # a replay cannot repeat the reads, so the leader must check their tables
+            transaction.required_reads = self.reads
+        for name in savepoints:
             await transaction.send(Request(execute=sql_pb2.Statement(sql=f"SAVEPOINT {quote_identifier(name)}")))
             await transaction.result()
 

@@ -20,7 +20,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.session.exceptions import DatabaseError, DataError, ProgrammingError
-from dqlite_py.session.session import DriverSession
+from dqlite_py.session.session import Session
 from dqlite_py.session.session_state import SQLITE_TOOBIG
 from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier, token_texts
@@ -120,7 +120,7 @@ def _add_collation(connection: apsw.Connection, name: str) -> None:
     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
 
 
-def session_query_function(session: DriverSession, run: Callable[[Any], Any]) -> QueryFunction:
+def session_query_function(session: Session, run: Callable[[Any], Any]) -> QueryFunction:
     """Return a function that runs SQL queries through a driver session, so that they see its
     uncommitted rows.
     """

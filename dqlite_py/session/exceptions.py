@@ -40,6 +40,8 @@ class Error(sqlite3.Error):
     sqlite_errorcode: int | None  # type: ignore[assignment]
     sqlite_errorname: str | None  # type: ignore[assignment]
     reason_code: Reason.ValueType = Reason.NO_REASON  # a session acts on this, never on the message
+    # After a failed write: last_insert_rowid(), changes(), and the growth of total_changes().
+    counters: tuple[int, int, int] | None = None
 
     def __init__(self, message: str, code: int | None = None, name: str | None = None, offset: int = -1) -> None:
         super().__init__(message)
@@ -153,7 +155,10 @@ def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
     if error.code in {SQLITE_BUSY_SNAPSHOT, SQLITE_ABORT_ROLLBACK}:
         kind = TransactionLost
-    return kind(error.message, error.code, error.name, error.offset).with_reason(reason_of(error))
+    converted = kind(error.message, error.code, error.name, error.offset).with_reason(reason_of(error))
+    if error.HasField("counters"):
+        converted.counters = error.counters.last_insert_rowid, error.counters.changes, error.counters.total_changes
+    return converted
 
 
 def reason_of(error: sql_pb2.StatementError) -> Reason.ValueType:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from _sqlite3 import SQLITE_DENY, SQLITE_ERROR, SQLITE_IGNORE, SQLITE_OK
 from _sqlite3 import Connection as SqliteConnection  # ``dqlite-py run`` replaces the one in sqlite3
 from _sqlite3 import Error as SqliteError
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from operator import index
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.pb import sql_pb2
@@ -30,9 +31,8 @@ class Implementation(NamedTuple):
 class CallEvaluator:
     """Runs the calls of one statement."""
 
-    def __init__(self, implementations: Sequence[Implementation], limits: Mapping[int, int]) -> None:
-        functions = [implementation.message for implementation in implementations]
-        self._callbacks = sql_pb2.Callbacks(functions=functions, limits=limits)
+    def __init__(self, implementations: Sequence[Implementation], callbacks: sql_pb2.Callbacks) -> None:
+        self._callbacks = callbacks
         self._implementations = implementations
         self._aggregates: dict[int, Any] = {}
         self._windows: set[int] = set()  # the aggregates that are used with OVER
@@ -73,8 +73,7 @@ class CallEvaluator:
             self._message = FAILED_MESSAGE
             return implementation.target(*arguments)
         self._message = "user-defined collation raised exception"
-        order = implementation.target(*arguments)
-        return (order > 0) - (order < 0) if isinstance(order, int) else 0  # sqlite3 treats others as equal
+        return collation_order(implementation.target(*arguments))
 
     def _run_method(self, aggregate_class: Callable[..., Any], call: sql_pb2.FunctionCall, arguments: Any) -> object:
         if call.method in {Call.VALUE, Call.INVERSE}:
@@ -104,6 +103,15 @@ class CallEvaluator:
         error, self._error = self._error, None  # no frame of its traceback may refer to it
         assert error is not None
         return error
+
+
+def collation_order(result: Any) -> int:
+    """Return -1, 0 or 1 for the result of a collation. As in sqlite3, one that is no integer means equal."""
+    try:
+        order = index(result)
+    except TypeError:
+        return 0
+    return (order > 0) - (order < 0)
 
 
 def run_authorizer(authorizer: Callable[..., Any], *arguments: object) -> int:

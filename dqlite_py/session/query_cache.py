@@ -13,19 +13,24 @@ from typing import Any
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.rows import Description, ResultSet
 from dqlite_py.session.settings import Consistency
-from dqlite_py.session.values import decode_rows, encode_parameters_into
+from dqlite_py.session.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
+from dqlite_py.sqltext import Analysis
 
 
 class CachedQuery:
     """The cached request and columns of a short query that ran outside a transaction."""
 
-    __slots__ = ("_connection", "_description", "_head", "_level", "_request")
+    __slots__ = ("_callbacks", "_connection", "_description", "_head", "_level", "_request", "analysis")
 
-    def __init__(self, request: sql_pb2.QueryRequest) -> None:
+    def __init__(self, analysis: Analysis, request: sql_pb2.QueryRequest) -> None:
         """Cache ``request`` for reuse, without its parameters.
 
         The caller must not use that message again.
         """
+        self.analysis = analysis
+        request.ClearField("connection")
+        request.ClearField("callbacks")
+        self._callbacks: sql_pb2.Callbacks | None = None  # those in the request
         request.statement.ClearField("parameters")
         self._request = request
         self._level: Consistency | None = None  # the consistency in the request
@@ -36,9 +41,9 @@ class CachedQuery:
     def encode_request(
         self,
         values: Sequence[Any] | Mapping[str, Any],
-        names: Sequence[str],
         consistency: Consistency,
         connection: sql_pb2.Connection | None,
+        callbacks: sql_pb2.Callbacks | None,
     ) -> bytes:
         """Return the serialized request with these parameters, consistency and connection state."""
         request = self._request
@@ -50,9 +55,15 @@ class CachedQuery:
             request.ClearField("connection")
             if connection is not None:
                 request.connection.CopyFrom(connection)
+        if callbacks is not self._callbacks:
+            self._callbacks = callbacks
+            request.ClearField("callbacks")
+            if callbacks is not None:
+                request.callbacks.CopyFrom(callbacks)
         if type(values) is tuple and not values:
             return request.SerializeToString()
         parameters = request.statement.parameters
+        names = () if type(values) in SEQUENCE_TYPES else self.analysis.parameter_keys
         try:
             encode_parameters_into(parameters.add(), values, names)
             return request.SerializeToString()

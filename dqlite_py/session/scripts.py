@@ -7,20 +7,21 @@ the caller sees the error of the statement at fault.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
 from dqlite_py import sqltext
-from dqlite_py.pb.sql_pb2 import Reason
-from dqlite_py.session.exceptions import Error, NullInScript, TransactionLost
-from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.pb.sql_pb2 import Reason, Result, Statement
+from dqlite_py.session.exceptions import Error, TransactionLost
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.session import Session
+from dqlite_py.session.statements import MAX_REQUEST_BYTES, encode_statement
 from dqlite_py.session.temporary_tables import creates_temporary_object
 from dqlite_py.sqltext import DML_VERBS, inserts
 
 MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
 MAX_BATCH_STATEMENTS = 1000
-_ENDS_OR_BEGINS = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 _SAVEPOINT = "dqlite_py_merged_inserts"
 # Whether foreign keys are on, whether one refers to its own table, and whether one is deferred.
 _FOREIGN_KEYS = """SELECT foreign_keys,
@@ -30,100 +31,88 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
     FROM pragma_foreign_keys"""
 
 
-async def execute_script(session: DriverSession, script: str) -> None:
-    """Commit the open transaction, then run the statements of a script atomically.
-
-    A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma that reads a
-    value or sets an option of the connection splits the script: the statements before and after it
-    are committed separately.
-    """
+async def execute_dml(session: Session, texts: Sequence[str]) -> None:
+    """Run INSERT, UPDATE and DELETE statements until one fails."""
     session.require_usable()
-    if "\0" in script:
-        raise NullInScript("the script contains a null character")
-    await session.commit()
-    before, session.autocommit = session.autocommit, True
-    try:
-        await session.await_aborting_on_interrupt(ScriptRunner(session).run(script))
-    finally:
-        session.autocommit = before
-
-
-async def execute_dml(session: DriverSession, texts: Sequence[str]) -> None:
-    """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
-    session.require_usable()
-    await session.await_aborting_on_interrupt(ScriptRunner(session).run_dml(texts))
+    await session.guarded(ScriptRunner(session, session.execute).run_dml(texts))
 
 
 class ScriptRunner:
-    """An object that runs the statements of one SQL script. Its session is in autocommit mode."""
+    """An object that runs the statements of one SQL script.
 
-    def __init__(self, session: DriverSession) -> None:
-        self._session = session
+    ``execute`` runs a single statement. ``trace`` is called with each statement that does not go through it.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        execute: Callable[[str], Awaitable[ResultSet]],
+        trace: Callable[[str], None] | None = None,
+    ) -> None:
+        self._session, self._execute, self._trace_one = session, execute, trace
         self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
         self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
         self._declares_foreign_key = self._declares_deferred = self._declares_temporary = False
-        self._needs_callbacks = False  # if so, each statement needs a request of its own
 
     async def run(self, script: str) -> None:
-        """Split an SQL script into statements and run them, in one transaction where possible.
+        """Run the statements of a script atomically. No transaction may be open.
 
-        BEGIN, COMMIT, SAVEPOINT and some pragmas split the script into several transactions; see
-        ``execute_script``.
+        A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma that reads a
+        value or sets an option of the connection splits the script: the statements before and after it
+        are committed separately.
         """
-        parts = [(verb, sql) for sql in sqltext.split_statements(script) if (verb := sqltext.analyze(sql).verb)]
-        definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
+        parts = [part for part in map(sqltext.analyze, sqltext.split_statements(script)) if part.verb]
+        definitions = " ".join(part.sql for part in parts if part.verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
-        self._declares_temporary = any(creates_temporary_object(sql) for verb, sql in parts if verb == "CREATE")
-        self._needs_callbacks = await self._session.functions.may_be_called_by_script(script) or (
-            self._session.has_callbacks
-        )
-        if any(verb in _ENDS_OR_BEGINS for verb, _ in parts):
+        self._declares_temporary = any(map(creates_temporary_object, parts))
+        if any(part.verb in sqltext.CONTROL_VERBS for part in parts):
             await self._in_order(parts)
             return
-        for sets_connection, group in groupby(parts, _sets_connection):
+        for sets_connection, group in groupby(parts, lambda part: part.verb == "PRAGMA" and part.is_query):
             await (self._in_order if sets_connection else self._atomically)(list(group))
 
-    async def _atomically(self, parts: Sequence[tuple[str, str]]) -> None:
+    async def _atomically(self, parts: Sequence[sqltext.Analysis]) -> None:
         """Run the statements in one transaction, and in one request if they fit."""
-        session, texts = self._session, [sql for _, sql in parts]
+        session, texts = self._session, [part.sql for part in parts]
         session.session_state.require_writable()
-        if self._needs_callbacks or sum(map(len, texts)) >= self._max_characters:
+        if session.functions.apply_to_all_statements or sum(map(len, texts)) >= self._max_characters:
             try:
-                await self._in_order([("BEGIN", "BEGIN IMMEDIATE"), *parts, ("COMMIT", "COMMIT")])
+                await self._in_order([sqltext.analyze("BEGIN IMMEDIATE"), *parts, sqltext.analyze("COMMIT")])
             except BaseException:
                 await session.rollback()
                 raise
             return
         self._trace(texts)
-        if len(texts) >= MIN_STATEMENTS_TO_BATCH:
+        if len(texts) >= MIN_STATEMENTS_TO_BATCH and not session.needs_callbacks:  # a retry would repeat calls
             may_merge, _ = await self._allowed_optimizations()
             merged = list(inserts.merge_inserts(texts)) if may_merge else texts
             if len(merged) < len(texts) and await self._try_in_one_request(merged):
                 return
-        await session.execute_and_commit_batch(texts)
+        await session.commit_statements(_encode(texts))
 
-    async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
+    async def _in_order(self, parts: Sequence[sqltext.Analysis]) -> None:
         """Run statements in order, and stop at the first that fails.
 
         If no transaction is open, the statements before the failed one stay committed.
         """
-        for changes_rows, group in groupby(parts, lambda part: part[0] in DML_VERBS):
-            texts = [sql for _, sql in group]
-            if changes_rows and len(texts) > 1 and not self._needs_callbacks:
+        for changes_rows, group in groupby(parts, lambda part: part.verb in DML_VERBS):
+            texts = [part.sql for part in group]
+            if changes_rows and len(texts) > 1:
                 await self.run_dml(texts)
             else:
                 await self._one_by_one(texts)
 
     async def _one_by_one(self, texts: Sequence[str]) -> None:
-        session = self._session
-        execute = session.execute_with_functions if self._needs_callbacks else session.execute
         for sql in texts:
-            (await execute(sql, ())).close()
+            (await self._execute(sql)).close()
 
     async def run_dml(self, texts: Sequence[str]) -> None:
         """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""
         self._session.session_state.require_writable()
+        if self._session.needs_callbacks:
+            await self._one_by_one(texts)
+            return
         may_merge = may_share = False
         if len(texts) >= MIN_STATEMENTS_TO_BATCH:
             may_merge, may_share = await self._allowed_optimizations()
@@ -174,7 +163,7 @@ class ScriptRunner:
     async def _try_in_one_request(self, texts: Sequence[str]) -> bool:
         """Commit statements in one request. Return False if one fails, which undoes all of them."""
         try:
-            await self._session.execute_and_commit_batch(texts)
+            await self._session.commit_statements(_encode(texts))
         except Error as error:
             if not _is_statement_error(error):
                 raise
@@ -195,18 +184,21 @@ class ScriptRunner:
         return True
 
     async def _in_batches(self, texts: Sequence[str], *, traces: bool = False) -> None:
-        done = 0
-        while done < len(texts):
-            done += await self._session.execute_batch(texts[done:], traces=traces)
+        statements, results = _encode(texts), list[Result]()
+        try:
+            while len(results) < len(statements):
+                await self._session.execute_batch(statements[len(results) :], results)
+        finally:
+            self._trace(texts[: len(results) + 1] if traces else ())  # including one that has failed
 
     def _trace(self, texts: Sequence[str]) -> None:
-        for sql in texts:
-            self._session.trace(sql)
+        if self._trace_one is not None:
+            for sql in texts:
+                self._trace_one(sql)
 
 
-def _sets_connection(part: tuple[str, str]) -> bool:
-    verb, sql = part
-    return verb == "PRAGMA" and sqltext.analyze(sql).is_query
+def _encode(texts: Sequence[str]) -> list[Statement]:
+    return [encode_statement(sqltext.analyze(sql)) for sql in texts]
 
 
 def _is_statement_error(error: Error) -> bool:

@@ -8,12 +8,11 @@ pragmas therefore survive a failover, and setting one needs no server.
 from __future__ import annotations
 
 import math
-from typing import Any
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.exceptions import OperationalError
+from dqlite_py.session.exceptions import Error, IntegrityError, OperationalError
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.sqltext import DML_VERBS, INSERT_VERBS, analyze
+from dqlite_py.sqltext import DML_VERBS, Analysis, Pragma
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
 CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
@@ -21,6 +20,7 @@ QUERY_ONLY = "query_only"
 BUSY_TIMEOUT = "busy_timeout"
 MAX_BUSY_TIMEOUT_MS = (1 << 31) - 1  # as in SQLite
 MAX_LEADER_WAIT_MS = 5000  # a leader lets one attempt wait no longer for another writer
+_STORED_PRAGMAS = frozenset((*CONNECTION_PRAGMAS, QUERY_ONLY, BUSY_TIMEOUT))
 SQLITE_ERROR = 1
 SQLITE_READONLY = 8
 SQLITE_TOOBIG = 18
@@ -43,20 +43,20 @@ class SessionState:
         self.query_only = False
         self.is_read_only = False  # mode=ro, which no pragma can lift
         self._changed = False  # whether the open transaction's leader has an outdated state
-        self._set_busy_timeout(round(min(max(0.0, busy_timeout_s * 1000), MAX_BUSY_TIMEOUT_MS)))
+        self.set_busy_timeout(round(min(max(0.0, busy_timeout_s * 1000), MAX_BUSY_TIMEOUT_MS)))
 
-    def _set_busy_timeout(self, timeout_ms: int) -> None:
+    def set_busy_timeout(self, timeout_ms: int) -> None:
         """Set the time to wait for another writer, and divide it evenly among attempts."""
         self.busy_timeout_ms = timeout_ms
         self.state.busy_timeout_ms = math.ceil(timeout_ms / max(1, math.ceil(timeout_ms / MAX_LEADER_WAIT_MS)))
 
-    def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
+    def state_for_query(self, analysis: Analysis) -> sql_pb2.Connection | None:
         """Return the per-connection state (pragmas and change counters) to send with a query.
 
         The pragmas are included only if the query may depend on them. The counters (changes(),
         total_changes(), last_insert_rowid()) are always included, because a view may read them.
         """
-        return self.state if analyze(sql).mentions_pragma else self.counters
+        return self.state if analysis.mentions_pragma else self.counters
 
     def take_state_if_pragma_changed(self) -> sql_pb2.Connection | None:
         """Return the connection state if a pragma has changed it inside the open transaction, else
@@ -67,25 +67,24 @@ class SessionState:
         changed, self._changed = self._changed, False
         return self.state if changed else None
 
-    def handle_pragma(self, sql: str, *, in_transaction: bool) -> ResultSet | None:
-        """Set or read a pragma that the client stores. Return None if a server must handle it."""
-        pragma = analyze(sql).pragma
-        if pragma is None or pragma.schema not in {None, "main", "temp"}:
-            return None
-        name, is_set = pragma.name, pragma.value is not None
+    def stores(self, pragma: Pragma) -> bool:
+        """Return whether ``run_pragma`` must run a pragma. Only a server knows the default for foreign keys."""
+        if pragma.name == "foreign_keys" and pragma.value is None and not self.state.HasField("foreign_keys"):
+            return False
+        return pragma.name in _STORED_PRAGMAS and pragma.schema in {None, "main", "temp"}
+
+    def run_pragma(self, pragma: Pragma, *, in_transaction: bool) -> ResultSet:
+        """Set or read a pragma that this object ``stores``."""
+        name = pragma.name
         if name == BUSY_TIMEOUT:
-            if is_set:
-                self._set_busy_timeout(max(0, pragma.integer))
+            if pragma.value is not None:
+                self.set_busy_timeout(max(0, pragma.integer))
             return _single_value("timeout", self.busy_timeout_ms)
+        if pragma.value is None:
+            return _single_value(name, self.query_only if name == QUERY_ONLY else getattr(self.state, name))
         if name == QUERY_ONLY:
-            self.query_only = pragma.is_on if is_set else self.query_only
-            return ResultSet() if is_set else _single_value(name, self.query_only)
-        if name not in CONNECTION_PRAGMAS:
-            return None
-        if not is_set:
-            is_known = name != "foreign_keys" or self.state.HasField("foreign_keys")
-            return _single_value(name, getattr(self.state, name)) if is_known else None
-        if name != "foreign_keys" or not in_transaction:  # a no-op in a transaction
+            self.query_only = pragma.is_on
+        elif name != "foreign_keys" or not in_transaction:  # a no-op in a transaction
             setattr(self.state, name, pragma.is_on)
             self._changed = in_transaction
         return ResultSet()
@@ -121,21 +120,25 @@ class SessionState:
         """
         self.state.own_versions += max(0, version - previous_version)
 
-    def record_constraint_failure(self, verb: str) -> None:
-        """Reset changes() to 0 after a constraint violation has undone an INSERT, UPDATE or DELETE."""
-        if verb in DML_VERBS:
-            self.state.changes = 0
+    def record_failure(self, verb: str, error: Error) -> None:
+        """Update the counters after a statement has failed. SQLite does not undo its effect on them."""
+        state = self.state
+        if error.counters is not None:
+            state.last_insert_rowid, state.changes, added = error.counters
+            state.total_changes += added
+            self._update_counters()
+        elif verb in DML_VERBS and isinstance(error, IntegrityError):  # a server before 0.4.0, or a failed commit
+            state.changes = 0
             self._update_counters()
 
-    def record_result(self, verb: str, result: Any) -> None:
+    def record_result(self, verb: str, result: sql_pb2.Result) -> None:
         """Update changes(), total_changes() and last_insert_rowid() from a statement's result."""
-        state = self.state
-        state.total_changes += max(result.total_changes, result.rows_affected)
-        if verb in DML_VERBS:
-            state.changes = last_change_count(result)
-            if verb in INSERT_VERBS:
-                state.last_insert_rowid = result.last_insert_rowid
         if verb in DML_VERBS or result.total_changes:  # creating a virtual table inserts rows
+            state = self.state
+            state.total_changes += max(result.total_changes, result.rows_affected)
+            state.last_insert_rowid = result.last_insert_rowid
+            if verb in DML_VERBS or result.HasField("changes"):
+                state.changes = last_change_count(result)
             self._update_counters()
 
     def snapshot(self) -> bytes:

@@ -1,26 +1,64 @@
-"""Checks of the statements that a session executes itself."""
+"""The encoding of a statement and its parameters as messages, and the checks that precede it."""
 
 from __future__ import annotations
 
-from dqlite_py.session.exceptions import Error, ProgrammingError, generic_sqlite_error
-from dqlite_py.sqltext import TransactionControl, analyze
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session.exceptions import ProgrammingError, generic_sqlite_error, require_encodable
+from dqlite_py.session.values import SEQUENCE_TYPES, encode_parameters_into
+from dqlite_py.sqltext import Analysis, TransactionControl
+
+ParameterValues = Sequence[Any] | Mapping[str, Any]
+
+# Servers refuse requests above their limit (--max-request-bytes, 1.5 MiB by default).
+MAX_REQUEST_BYTES = 1 << 20
+_PARAMETER_FRAMING_BYTES: Final = 8  # per parameter set; may exceed the set's own size
 
 
-def require_single_statement(sql: str) -> None:
-    """Raise ProgrammingError if ``sql`` has several statements."""
-    if not analyze(sql).is_single:
+def require_single_statement(analysis: Analysis) -> None:
+    """Raise ProgrammingError if a text has several statements."""
+    if not analysis.is_single:
         raise ProgrammingError("You can only execute one statement at a time.")  # sqlite3's text
 
 
-def raise_if_several_statements(sql: str, error: Error) -> None:
-    """Raise sqlite3's ProgrammingError if a server has refused ``sql`` because it has several statements."""
-    if error.sqlite_errorcode in {1, 21, 23}:
-        require_single_statement(sql)
+def require_control(analysis: Analysis) -> TransactionControl:
+    """Return the transaction control of a statement that begins like one.
+
+    Raises ProgrammingError for several statements, and OperationalError for a syntax error.
+    """
+    if analysis.control is None:
+        require_single_statement(analysis)
+        raise generic_sqlite_error(f"syntax error in {analysis.sql.strip():.100}")
+    return analysis.control
 
 
-def parse_transaction_control_or_raise(sql: str) -> TransactionControl:
-    """Parse a statement such as BEGIN. Raises ProgrammingError for several statements, or OperationalError."""
-    require_single_statement(sql)
-    if (control := analyze(sql).control) is None:
-        raise generic_sqlite_error(f"syntax error in {sql.strip():.100}")
-    return control
+def encode_statement(analysis: Analysis, values: ParameterValues = ()) -> sql_pb2.Statement:
+    """Return the message for one run of a statement. Raises DataError or ProgrammingError."""
+    try:
+        statement = sql_pb2.Statement(sql=analysis.sql)
+    except UnicodeError:
+        require_encodable(analysis.sql)
+        raise
+    if type(values) is not tuple or values:
+        names = () if type(values) in SEQUENCE_TYPES else analysis.parameter_keys
+        encode_parameters_into(statement.parameters.add(), values, names)
+    return statement
+
+
+def encode_chunks(analysis: Analysis, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:
+    """Yield copies of the statement, each with as many parameter sets as fit into a request."""
+    chunk, size_bytes, names = encode_statement(analysis), 0, analysis.parameter_keys
+    for run in runs:
+        parameters = chunk.parameters.add()
+        encode_parameters_into(parameters, run, names)
+        own_bytes = parameters.ByteSize() + _PARAMETER_FRAMING_BYTES
+        size_bytes += own_bytes
+        if size_bytes > MAX_REQUEST_BYTES and len(chunk.parameters) > 1:
+            following = sql_pb2.Statement(sql=analysis.sql, parameters=[parameters])
+            del chunk.parameters[-1]
+            yield chunk
+            chunk, size_bytes = following, own_bytes
+    if chunk.parameters:
+        yield chunk

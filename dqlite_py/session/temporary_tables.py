@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import time
 from contextlib import suppress
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from dqlite_py import sqltext
@@ -27,7 +27,6 @@ from dqlite_py.sqltext import DML_VERBS
 KEEPALIVE_INTERVAL_S: Final = 5.0
 _WORD: Final = re.compile(r"\w+")
 _SCHEMA_WORDS: Final = frozenset(("temp", "temporary", "sqlite_temp_master", "sqlite_temp_schema", "table_list"))
-_MAX_TOKENS_BEFORE_NAME: Final = 8  # CREATE VIRTUAL TABLE IF NOT EXISTS temp.
 _UNKNOWN_HOLD_ID: Final = b"\0"
 _OLDER_SERVER: Final = (
     "the server runs an older version, which does not support temporary tables. Nothing was committed: upgrade it"
@@ -39,12 +38,12 @@ def _words(text: str) -> frozenset[str]:
     return frozenset(_WORD.findall(sqltext.fold_case(text)))
 
 
-def creates_temporary_object(sql: str) -> bool:
-    """Return whether ``sql`` is CREATE TEMP, or creates an object in the schema ``temp``."""
-    if sqltext.analyze(sql).verb != "CREATE":
+def creates_temporary_object(analysis: sqltext.Analysis) -> bool:
+    """Return whether a statement is CREATE TEMP, or creates an object in the schema ``temp``."""
+    if analysis.verb != "CREATE":
         return False
-    tokens = [token.strip("\"'`[]").lower() for token in islice(sqltext.token_texts(sql), _MAX_TOKENS_BEFORE_NAME)]
-    return tokens[1:2] in (["temp"], ["temporary"]) or ("temp", ".") in pairwise(tokens)
+    words = list(map(sqltext.unquote, analysis.words))
+    return words[1:2] in (["temp"], ["temporary"]) or ("temp", ".") in pairwise(words)
 
 
 class _Objects(NamedTuple):
@@ -59,11 +58,11 @@ class _Objects(NamedTuple):
     def union(self, other: _Objects) -> _Objects:
         return _Objects(self.names | other.names, self.has_triggers or other.has_triggers)
 
-    def may_affect(self, sql: str) -> bool:
+    def may_affect(self, analysis: sqltext.Analysis) -> bool:
         """Return whether the statement may behave differently without these objects; True if in doubt."""
         if not self.names:
             return False
-        verb, words = sqltext.analyze(sql).verb, _words(sql)
+        verb, words = analysis.verb, _words(analysis.sql)
         # ALTER TABLE rewrites views and triggers, and a pragma function takes a name as a parameter.
         return (
             verb == "ALTER"
@@ -103,13 +102,13 @@ class TemporaryTables:
         """The copy of the committed objects; None if they are too large, or a commit's outcome is unknown."""
         return self._committed.copy
 
-    def may_be_used_by(self, sql: str, transaction: ClientTransaction | None) -> bool:
+    def may_be_used_by(self, analysis: sqltext.Analysis, transaction: ClientTransaction | None) -> bool:
         """Return whether a statement may create or use a temporary object. ``transaction`` is the open one."""
         if transaction is not None and transaction.temporary_objects is not None:
             objects = _Objects.from_message(transaction.temporary_objects)
         else:
             objects = self._committed
-        return objects.may_affect(sql) or creates_temporary_object(sql)
+        return objects.may_affect(analysis) or creates_temporary_object(analysis)
 
     async def commit(self, transaction: ClientTransaction) -> int:
         """Commit a transaction like ``ClientTransaction.commit``, and retain the objects that it leaves."""

@@ -11,12 +11,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgpack
+
 from dqlite_py import released_errors
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.forks import CallOwnedByParent
 from dqlite_py.session.server_errors import describe_failure, too_large_error
+from dqlite_py.session.session_state import last_change_count
 from dqlite_py.session.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
 
@@ -24,6 +27,7 @@ Request = sql_pb2.TransactRequest
 
 # Limits of the history for a replay. A larger transaction is lost when its leader changes.
 MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
+MAX_REPLAYS = 5  # for a transaction that is lost repeatedly
 _CALLBACK_STEP_BYTES = 256  # the result of a function counts as this many more bytes, but not as a request
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
@@ -74,11 +78,16 @@ class ReadSet:
         """
         names = response.tables.names if response.HasField("tables") else ("",)
         for name in names:
-            self._versions.setdefault(name, response.version)
+            self._add(name, response.version)
 
     def update(self, other: ReadSet) -> None:
-        """Record the reads of ``other``, which are the later ones."""
-        self._versions = other._versions | self._versions
+        """Record the reads of ``other``."""
+        for name, version in other._versions.items():
+            self._add(name, version)
+
+    def _add(self, name: str, version: int) -> None:
+        # A later read can see an older version, on a member that lags.
+        self._versions[name] = min(version, self._versions.get(name, version))
 
     def __bool__(self) -> bool:
         return bool(self._versions)
@@ -127,6 +136,7 @@ class ClientTransaction:
         """
         self.version = version
         self.are_reads_current = False  # as reported by the leader
+        self.required_reads = ReadSet()  # earlier reads on which it depends, and which a replay does not repeat
         self.is_open = True
         self.is_lost = False
         self.is_replayable = True
@@ -145,6 +155,7 @@ class ClientTransaction:
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE_NUMBER  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
+        self._finished_requests = 0  # a statement's callbacks do not count
         self._history = ReplayHistory()
         self._replay_target: ClientTransaction | None = None  # an open transaction to replay in
 
@@ -184,6 +195,13 @@ class ClientTransaction:
         begun._sequence, begun._pending = requests[-1].sequence, first
         return begun
 
+    async def require_reads_current(self) -> None:
+        """Raise TransactionLost if a table of ``required_reads`` was written before this transaction began."""
+        if not (self.are_reads_current or self.required_reads.all_reads_saw_version(self.version)):
+            self.is_lost, self.is_replayable = True, False
+            await self.rollback()  # last, because the caller may be cancelled here
+            raise exceptions.read_conflict_error()
+
     async def replay(self, with_new_key: WithNewKey) -> ClientTransaction | None:
         """Repeat this aborted transaction's requests in a new transaction, and return the new one.
 
@@ -201,6 +219,7 @@ class ClientTransaction:
             except exceptions.OperationalError as error:
                 raise exceptions.transaction_lost_error(f"it could not be replayed: {error}") from error
         try:
+            replayed.required_reads = self.required_reads
             return replayed if await self._replay_in(replayed) else None
         except BaseException:
             replayed.close()  # it holds the database's write lock
@@ -267,7 +286,7 @@ class ClientTransaction:
                 isinstance(error, exceptions.IntegrityError) or error.reason_code == sql_pb2.INTERRUPTED_BY_CLIENT
             )
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
-            foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE_NUMBER + 1
+            foreseen |= self.begin.implicit and self._finished_requests == 1
             self.is_lost = not (self.is_open or foreseen)
             try:
                 raise error
@@ -299,6 +318,7 @@ class ClientTransaction:
             self.temporary_objects = response.temporary_objects
         self.has_written_temporary |= response.temporary_written
         self.function_calls = response.function_calls if response.HasField("function_calls") else None
+        self._finished_requests += self.function_calls is None
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
         self.record(request, response)
@@ -485,21 +505,24 @@ def _matches(response: Any, sequence: int) -> bool:
 
 
 def are_equivalent(first: Any, second: Any) -> bool:
-    """Return whether two responses have the same rows, counters and error.
+    """Return whether two responses have the same rows, types, counters, calls and error.
 
-    Comparing the messages is not enough, because different server releases encode the same result
-    differently.
+    Comparing the messages is not enough, because snapshots, transactions and different releases encode
+    the same result differently.
     """
-    return first == second or _observable(first) == _observable(second)
+    errors = first.error, second.error
+    if all(error.HasField("counters") for error in errors) and errors[0].counters != errors[1].counters:
+        return False
+    return _observable(first) == _observable(second)
 
 
 def _observable(response: Any) -> tuple[Any, ...]:
     result = response.result
-    rows, columns = list(decode_rows(result)), list(result.columns)
+    # Unlike Python's values, their encoding distinguishes 1 from 1.0, and 0.0 from -0.0.
+    values = msgpack.packb(list(decode_rows(result))), response.function_calls.SerializeToString()
+    counters = result.rows_affected, last_change_count(result), result.total_changes, result.last_insert_rowid
     # Not the error's offset: SQLite reports none if the statement came from the leader's cache.
-    error = response.error.code, response.error.message
-    calls = response.function_calls
-    return error, response.open, columns, rows, result.rows_affected, result.last_insert_rowid, calls
+    return response.error.code, response.error.message, response.open, list(result.columns), values, counters
 
 
 async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="interrupted-statement-leaves-its-transaction-open",
-        within="DriverSession.await_aborting_on_interrupt",
+        within="Session.await_aborting_on_interrupt",
         old="self._transaction.abort()",
         new="pass",
         slip="the stream is cancelled anyway, so the next statement seems certain to fail",
@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="interrupted-commit-forgets-its-transaction",
-        within="DriverSession._commit",
+        within="Session._commit",
         old="exceptions.Error",
         new="BaseException",
         slip="a commit ends its transaction, whatever the outcome",

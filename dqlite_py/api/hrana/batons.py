@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from dqlite_py.api.hrana.failures import HranaError
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.session.session_state import CONNECTION_PRAGMAS, SessionState
+from dqlite_py.session.session_state import CONNECTION_PRAGMAS, MAX_BUSY_TIMEOUT_MS, SessionState
 
 SECRET_BYTES: Final = 16
 _CONNECTION: Final = struct.Struct(">?????Iqqq")
@@ -74,4 +74,4 @@ def restore_connection(state: SessionState, packed: bytes) -> None:
     for name, value in zip(CONNECTION_PRAGMAS, pragmas, strict=True):
         setattr(message, name, value)
     state.restore_snapshot(message.SerializeToString())
-    state.handle_pragma(f"PRAGMA busy_timeout={busy_timeout_ms}", in_transaction=False)
+    state.set_busy_timeout(min(busy_timeout_ms, MAX_BUSY_TIMEOUT_MS))

@@ -150,8 +150,8 @@ class HranaHandler:
             with _cancelled_on_half_close(body):
                 if baton is None or not (is_remote and await self._forward(baton.member_id, call, send)):
                     stream = self._streams.acquire(owner, baton)
-                    stream.session.transport.call = context
-                    with closing(self._new_result_memory(owner)) as stream.session.unsent_results:
+                    stream.connection.transport.call = context
+                    with closing(self._new_result_memory(owner)) as stream.connection.transport.unsent_results:
                         await self._run(stream, body, call.is_cursor, send)
 
     async def _run(self, stream: Stream, body: Body, is_cursor: bool, send: SendChunk) -> None:
@@ -169,11 +169,11 @@ class HranaHandler:
         try:
             if is_cursor:
                 output = Output(send, lambda: f"{{{baton_fields()}}}\n")
-                await run_cursor(stream.session, body.requests[0].steps, output, release)
+                await run_cursor(stream.connection, body.requests[0].steps, output, release)
                 release()
             else:
                 output = Output(send, lambda: '{"results":[')
-                await run_pipeline(stream.session, body.requests, output, self._executor)
+                await run_pipeline(stream.connection, body.requests, output, self._executor)
                 release()
                 output.add(f"],{baton_fields()}}}\n")
         finally:

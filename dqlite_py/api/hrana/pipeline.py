@@ -1,4 +1,4 @@
-"""Execution of pipelines and cursors on a session, and encoding of their results as JSON."""
+"""Execution of pipelines and cursors on a connection, and encoding of their results as JSON."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from itertools import islice
 from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple
 
+from dqlite_py.api.hrana.connection import HranaConnection, control_verb
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import Condition, Request, Sql, Statement, Step
-from dqlite_py.api.hrana.session import HranaSession, control_verb
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.loop.executor import BoundedExecutor
@@ -93,19 +93,19 @@ _CURSOR_ROWS: Final = _RowFormat('{"type":"row","row":[', "]}\n", "")
 class _Batch:
     """Runs the steps of a batch in order. ``outcomes`` has True, False or None (skipped) for each so far."""
 
-    def __init__(self, session: HranaSession, steps: Sequence[Step]) -> None:
+    def __init__(self, connection: HranaConnection, steps: Sequence[Step]) -> None:
         self.outcomes: list[bool | None] = []
-        self._session, self._steps = session, steps
+        self._connection, self._steps = connection, steps
         self._known: list[_Executed | HranaError | None] = []  # of a batch that ran in one call
 
     async def try_atomic(self) -> None:
         """Run the whole batch in one call if it is one transaction, as libSQL's clients send it."""
-        steps, session = self._steps, self._session
-        if not _is_one_transaction(steps, session):
+        steps, connection = self._steps, self._connection
+        if not _is_one_transaction(steps, connection):
             return
         batch = [step.statement for step in steps[1:-2]]
         try:
-            results = await session.try_atomic_write(batch)
+            results = await connection.try_atomic_write(batch)
         except HranaError as error:
             # A skipped step would claim that nothing was committed.
             failed_steps = len(steps) - 1 if error.code == "OUTCOME_UNKNOWN" else 1
@@ -114,7 +114,7 @@ class _Batch:
         if results is not None:
             control = _Executed(ResultSet(), None, False)
             executed = [
-                _Executed(rows, _rowid_for(session.resolve(statement.sql), rowid), statement.wants_rows)
+                _Executed(rows, _rowid_for(connection.resolve(statement.sql), rowid), statement.wants_rows)
                 for statement, (rows, rowid) in zip(batch, results, strict=True)
             ]
             self._known = [control, *executed, control, None]
@@ -130,7 +130,7 @@ class _Batch:
         step = self._steps[number]
         if step.condition is not None and not self._holds(step.condition):
             return None
-        return await _execute(self._session, step.statement, output)
+        return await _execute(self._connection, step.statement, output)
 
     def _holds(self, condition: Condition) -> bool:
         match condition.kind:
@@ -142,17 +142,17 @@ class _Batch:
                 return any(map(self._holds, condition.operands))
             case "not":
                 return not self._holds(condition.operands[0])
-        return self._session.is_autocommit
+        return self._connection.is_autocommit
 
 
-def _is_one_transaction(steps: Sequence[Step], session: HranaSession) -> bool:
+def _is_one_transaction(steps: Sequence[Step], connection: HranaConnection) -> bool:
     """Return whether the steps are BEGIN, statements that stop at an error, COMMIT, and else ROLLBACK."""
     if len(steps) <= 3 or steps[0].condition is not None:
         return False
     commit = len(steps) - 2
     controls = [steps[number].statement for number in (0, commit, -1)]
     return (
-        [control_verb(control.sql, session.stored_sql) for control in controls] == ["BEGIN", "COMMIT", "ROLLBACK"]
+        [control_verb(control.sql, connection.stored_sql) for control in controls] == ["BEGIN", "COMMIT", "ROLLBACK"]
         and steps[-1].condition == Condition("not", -1, (Condition("ok", commit),))
         and all(steps[number + 1].condition in (("ok", number, ()), _NOT_AUTOCOMMIT) for number in range(commit))
     )
@@ -162,11 +162,13 @@ def _rowid_for(sql: Sql, last_rowid: int) -> int | None:
     return None if sql.verb in READ_VERBS or sql.verb in CONTROL_VERBS else last_rowid
 
 
-async def _execute(session: HranaSession, statement: Statement, output: Output) -> _Executed:
-    sql = session.resolve(statement.sql)
+async def _execute(connection: HranaConnection, statement: Statement, output: Output) -> _Executed:
+    sql = connection.resolve(statement.sql)
     await output.pause(len(sql.text))  # some statements never wait for a server
-    rows = await session.run(statement)
-    return _Executed(rows, _rowid_for(sql, session.session_state.state.last_insert_rowid), statement.wants_rows)
+    rows = await connection.run(statement)
+    return _Executed(
+        rows, _rowid_for(sql, connection.session.session_state.state.last_insert_rowid), statement.wants_rows
+    )
 
 
 async def _write_rows(executed: _Executed, output: Output, row_format: _RowFormat) -> None:
@@ -259,7 +261,7 @@ async def _write_result(executed: _Executed, output: Output, prefix: str) -> Non
 
 
 async def run_pipeline(
-    session: HranaSession, requests: Sequence[Request], output: Output, executor: BoundedExecutor
+    connection: HranaConnection, requests: Sequence[Request], output: Output, executor: BoundedExecutor
 ) -> None:
     """Run each request, also after one has failed, and write the items of the array of results."""
     for number, request in enumerate(requests):
@@ -267,23 +269,23 @@ async def run_pipeline(
         await output.pause(STEP_WORK)
         opening = f'{{"type":"ok","response":{{"type":"{request.kind}"'
         try:
-            if session.closed:
+            if connection.session.closed:
                 raise HranaError("STREAM_CLOSED", "an earlier request has closed the stream")
             if request.kind == "execute":
-                executed = await _execute(session, request.steps[0].statement, output)
+                executed = await _execute(connection, request.steps[0].statement, output)
                 await _write_result(executed, output, f'{opening},"result":')
             elif request.kind == "batch":
                 output.add(f'{opening},"result":')
-                await _write_batch(session, request.steps, output)
+                await _write_batch(connection, request.steps, output)
             else:
-                output.add(opening + await _run_other(session, request, output, executor))
+                output.add(opening + await _run_other(connection, request, output, executor))
             output.add("}}")
         except HranaError as error:
             output.add(f'{{"type":"error","error":{error.to_json()}}}')
 
 
-async def _write_batch(session: HranaSession, steps: Sequence[Step], output: Output) -> None:
-    batch, errors, error_count = _Batch(session, steps), ["null"] * len(steps), 0
+async def _write_batch(connection: HranaConnection, steps: Sequence[Step], output: Output) -> None:
+    batch, errors, error_count = _Batch(connection, steps), ["null"] * len(steps), 0
     await batch.try_atomic()
     output.add('{"step_results":[')
     for number in range(len(steps)):
@@ -301,15 +303,15 @@ async def _write_batch(session: HranaSession, steps: Sequence[Step], output: Out
     output.add(f'],"step_errors":[{",".join(errors)}]}}')
 
 
-async def _run_other(session: HranaSession, request: Request, output: Output, executor: BoundedExecutor) -> str:
+async def _run_other(connection: HranaConnection, request: Request, output: Output, executor: BoundedExecutor) -> str:
     """Run a request without rows, and return the fields of its response."""
     match request.kind:
         case "sequence":
-            await _run_sequence(session, session.resolve(request.sql or request.sql_id).text, output, executor)
+            await _run_sequence(connection, connection.resolve(request.sql or request.sql_id).text, output, executor)
         case "describe":
-            sql = session.resolve(request.sql or request.sql_id)
+            sql = connection.resolve(request.sql or request.sql_id)
             await output.pause(VALUES_PER_TIME_SLICE)
-            columns = _encode_columns(await session.describe(sql))
+            columns = _encode_columns(await connection.describe(sql))
             analysis = analyze(sql.text)
             is_read_only = analysis.is_query or (analysis.control is not None and not analysis.control.takes_write_lock)
             fields = {
@@ -320,18 +322,18 @@ async def _run_other(session: HranaSession, request: Request, output: Output, ex
             return f',"result":{{"cols":{columns},{json.dumps(fields)[1:]}'
         case "store_sql":
             assert request.sql is not None
-            session.store_sql(request.sql_id, request.sql)
+            connection.store_sql(request.sql_id, request.sql)
         case "close_sql":
-            session.close_sql(request.sql_id)
+            connection.close_sql(request.sql_id)
         case "get_autocommit":
-            return f',"is_autocommit":{json.dumps(session.is_autocommit)}'
+            return f',"is_autocommit":{json.dumps(connection.is_autocommit)}'
         case _:
-            await session.rollback()  # it waits until the write lock is free
-            await session.close()
+            await connection.session.rollback()  # it waits until the write lock is free
+            await connection.session.close()
     return ""
 
 
-async def _run_sequence(session: HranaSession, script: str, output: Output, executor: BoundedExecutor) -> None:
+async def _run_sequence(connection: HranaConnection, script: str, output: Output, executor: BoundedExecutor) -> None:
     """Run the statements of a script, up to the first error."""
     remaining = map(Sql, split_statements(script))
 
@@ -340,18 +342,18 @@ async def _run_sequence(session: HranaSession, script: str, output: Output, exec
 
     while part := take() if len(script) <= MAX_CACHED_SQL_CHARS else await executor.run(take):
         for sql in part:
-            await _write_rows(await _execute(session, Statement(sql, [], {}, False), output), output, _ARRAY_ROWS)
+            await _write_rows(await _execute(connection, Statement(sql, [], {}, False), output), output, _ARRAY_ROWS)
 
 
 async def run_cursor(
-    session: HranaSession, steps: Sequence[Step], output: Output, release: Callable[[], object]
+    connection: HranaConnection, steps: Sequence[Step], output: Output, release: Callable[[], object]
 ) -> None:
     """Run a batch, and write its entries as lines of JSON.
 
     ``release`` is called when the last statement has run, because a client may send its next request
     while it reads that statement's rows.
     """
-    batch = _Batch(session, steps)
+    batch = _Batch(connection, steps)
     await batch.try_atomic()
     for number in range(len(steps)):
         outcome = None

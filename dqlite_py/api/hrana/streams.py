@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.api.hrana.batons import SECRET_BYTES, Baton, invalid_baton_error, pack_connection, restore_connection
+from dqlite_py.api.hrana.connection import HranaConnection
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.api.hrana.session import HranaSession
 from dqlite_py.api.hrana.transport import RouteTransport
 from dqlite_py.loop.tenants import FairQuota, Tenant
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
@@ -45,7 +45,7 @@ class Stream:
 
     id: bytes
     owner: Tenant
-    session: HranaSession
+    connection: HranaConnection
     nonce: bytes = b""
     expiry: asyncio.TimerHandle | None = None
     is_superseded: bool = False  # its client has given up on the running request
@@ -98,8 +98,8 @@ class StreamRegistry:
         else:
             keys = IdempotencyKeyGenerator()
         memory = ResultMemory(self._memory_quota, self._memory_lock, owner)
-        session = HranaSession(owner.database, self._new_transport(), keys, memory)
-        stream = Stream(secrets.token_bytes(SECRET_BYTES), owner, session)
+        connection = HranaConnection(owner.database, self._new_transport(), keys, memory)
+        stream = Stream(secrets.token_bytes(SECRET_BYTES), owner, connection)
         self._streams[stream.id] = stream
         return stream
 
@@ -113,13 +113,13 @@ class StreamRegistry:
         if baton.has_local_state and not (baton.in_transaction or is_reused):
             raise HranaError("STREAM_EXPIRED", _EXPIRED_MESSAGE)
         stream = self._open(owner)
-        session = stream.session
-        restore_connection(session.session_state, baton.connection)
+        connection = stream.connection
+        restore_connection(connection.session.session_state, baton.connection)
         if is_reused:
-            session.refusal = HranaError("BATON_REUSED", _REUSED_MESSAGE)
+            connection.refusal = HranaError("BATON_REUSED", _REUSED_MESSAGE)
         elif baton.in_transaction:
-            session.refusal = HranaError("TRANSACTION_LOST", _LOST_MESSAGE)
-        session.awaits_rollback = baton.in_transaction
+            connection.refusal = HranaError("TRANSACTION_LOST", _LOST_MESSAGE)
+        connection.awaits_rollback = baton.in_transaction
         self._remember_closed(baton.stream_id)
         return stream
 
@@ -128,23 +128,23 @@ class StreamRegistry:
 
         While statements are still running, the baton must assume that they begin a transaction.
         """
-        session = stream.session
-        if session.closed:
+        connection = stream.connection
+        if connection.session.closed:
             return None
-        lost = is_running or not session.is_autocommit, session.has_local_state
-        connection = pack_connection(session.session_state)
-        return Baton(self.member_id, stream.id, stream.nonce, *lost, connection).encode(stream.owner)
+        lost = is_running or not connection.is_autocommit, connection.has_local_state
+        packed = pack_connection(connection.session.session_state)
+        return Baton(self.member_id, stream.id, stream.nonce, *lost, packed).encode(stream.owner)
 
     def release(self, stream: Stream) -> str | None:
         """End a request, start the stream's idle timeout, and return its baton."""
-        session = stream.session
-        if session.closed or stream.is_superseded:
+        connection = stream.connection
+        if connection.session.closed or stream.is_superseded:
             baton = self.baton(stream)
             self.close(stream)
             return baton
-        if not session.awaits_rollback:
-            session.refusal = None
-        is_stateless = session.is_autocommit and not session.has_local_state
+        if not connection.awaits_rollback:
+            connection.refusal = None
+        is_stateless = connection.is_autocommit and not connection.has_local_state
         timeout_s = STATELESS_IDLE_TIMEOUT_S if is_stateless else IDLE_TIMEOUT_S
         stream.expiry = asyncio.get_running_loop().call_later(timeout_s, self._discard, stream)
         return self.baton(stream)
@@ -168,10 +168,10 @@ class StreamRegistry:
         del self._streams[stream.id]
         if stream.expiry is not None:
             stream.expiry.cancel()
-        session, keys = stream.session, stream.session.keys
+        connection, keys = stream.connection, stream.connection.session.keys
         # A write that may still be in flight must not meet a later number of its client ID.
-        is_reusable = keys.latest_key and not (keys.abandoned_key or session.in_transaction)
-        session.abandon()
+        is_reusable = keys.latest_key and not (keys.abandoned_key or connection.session.in_transaction)
+        connection.abandon()
         self._stream_quota.release(stream.owner, 1)
         if is_reusable:
             if self._spare_key_count == MAX_SPARE_KEY_GENERATORS:

@@ -17,8 +17,9 @@ from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import CallContext, Route, as_message_list
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.task_owner import TaskOwner
-from dqlite_py.pb.sql_pb2 import QueryResponse
+from dqlite_py.pb.sql_pb2 import QueryResponse, Result
 from dqlite_py.session.transport import CallFailed, CallMetadata, CallStream, RpcMethod
+from dqlite_py.sql.admission import ResultMemory
 
 MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 MESSAGE_OVERHEAD_BYTES: Final = 512
@@ -100,12 +101,19 @@ class RouteTransport:
     for a replay.
     """
 
+    unsent_results: ResultMemory  # each HTTP request sets and closes its own
+
     def __init__(self, routes: Mapping[str, Route], dispatcher: CallInstrumentation, tasks: TaskOwner) -> None:
         self.call = CallContext()
         self.transaction_bytes = 0
         self._routes = routes
         self._dispatcher = dispatcher
         self._tasks = tasks
+
+    def try_reserve_result(self, result: Result) -> bool:
+        """Charge a large result of a write transaction to ``unsent_results``, before the transaction can commit."""
+        size_bytes = result.ByteSize()
+        return size_bytes <= LARGE_MESSAGE_BYTES or self.unsent_results.try_reserve(size_bytes)
 
     async def call_unary(
         self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None

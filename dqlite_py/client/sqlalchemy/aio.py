@@ -17,7 +17,7 @@ from sqlalchemy.util import await_only
 import dqlite_py.client
 from dqlite_py.client import AsyncConnection, Connection, Cursor
 from dqlite_py.client.sqlalchemy.dialect import DqliteDialect
-from dqlite_py.session.session import ParameterValues
+from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.transport import run_blocking
 
 
@@ -55,7 +55,7 @@ class GreenletConnection(AdaptedConnection, Connection):
 
     def __init__(self, connection: AsyncConnection) -> None:
         Connection.__init__(self, connection.session)
-        self._run = await_only
+        self.emulation, self._run = connection.emulation, await_only
         self._connection: Any = connection
 
     def cursor(self, server_side: bool = False) -> Cursor:  # type: ignore[override]  # SQLAlchemy's signature

@@ -73,7 +73,7 @@ class DqliteDialect(SQLiteDialect):
         """
 
         def configure(dbapi_connection: Any) -> None:
-            dbapi_connection.session.commits_on_release = False
+            dbapi_connection.emulation.commits_on_release = False
 
         return configure
 
@@ -146,23 +146,9 @@ class DqliteDialect(SQLiteDialect):
 
 
 class SqliteNamedDialect(DqliteDialect):
-    """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite".
-
-    Such programs often register functions that servers also have, such as ``regexp``, on every
-    connection. Their statements use the servers' functions.
-    """
+    """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite"."""
 
     supports_statement_cache = True
-
-    def on_connect(self) -> Callable[[Any], None]:
-        """Return a hook that also lets servers run their built-ins in place of registered functions."""
-        configure_savepoints = super().on_connect()
-
-        def configure(dbapi_connection: Any) -> None:
-            configure_savepoints(dbapi_connection)
-            dbapi_connection.session.functions.allows_built_ins = True
-
-        return configure
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
         """Run a statement, but do not let it set ``PRAGMA case_sensitive_like``.

@@ -1,4 +1,4 @@
-"""The SQL connection behind a Hrana stream: a driver session with SQLite's own rules for BEGIN and COMMIT."""
+"""The SQL connection behind a Hrana stream: a session, with stored SQL and a memory quota."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from typing import Final
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import Sql, Statement
-from dqlite_py.api.hrana.transport import LARGE_MESSAGE_BYTES, RouteTransport
+from dqlite_py.api.hrana.transport import RouteTransport
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import admin, exceptions, statements
 from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.rows import ResultSet, to_result_set
-from dqlite_py.session.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.session.session import Policy, Session
 from dqlite_py.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
 from dqlite_py.session.settings import Settings
+from dqlite_py.session.statements import MAX_REQUEST_BYTES
+from dqlite_py.session.states import State
 from dqlite_py.session.transaction import MAX_REPLAY_BYTES
 from dqlite_py.session.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.sql.admission import ResultMemory
@@ -38,32 +40,33 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
     "the transaction was rolled back, because it has too many savepoints or open transactions take too much memory. "
     "Roll back and retry"
 )
-_UNSENT_RESULTS_REASON: Final = "other clients have not yet read their large results"
 _BEGIN_READONLY: Final = frozenset(
     (("begin", "readonly"), ("begin", "transaction", "readonly"), ("begin", "readonly", "transaction"))
 )
-_ENDING_VERBS: Final = frozenset(("COMMIT", "END", "ROLLBACK"))
+_ENDING_VERBS: Final = frozenset(("COMMIT", "ROLLBACK"))
 _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER", "DROP"}
 _VALUE_TYPES: Final[tuple[type, ...]] = (int, float, str, bytes, type(None))
 
 
-class HranaSession(DriverSession):
-    """A driver session in autocommit mode, with stored SQL. Its methods raise only HranaError.
+class HranaConnection:
+    """A session with stored SQL. Its methods raise only HranaError.
 
     ``refusal`` is set if the stream's predecessor is gone. Every statement then fails with it, and
     with ``awaits_rollback`` until the client ends the transaction that it believes to be open.
     """
 
-    unsent_results: ResultMemory  # each HTTP request sets and closes its own
-
     def __init__(
         self, database: str, transport: RouteTransport, keys: IdempotencyKeyGenerator, memory: ResultMemory
     ) -> None:
         # As in libSQL, foreign keys are on: most clients cannot set a pragma for each of their streams.
-        settings = Settings(database=database, autocommit=True, foreign_keys=True, timeout_s=TIMEOUT_S)
-        super().__init__(settings, FailoverClient(settings, lambda _address: transport))
+        settings = Settings(database=database, foreign_keys=True, timeout_s=TIMEOUT_S)
+        policy = Policy(
+            caches_queries=False,
+            max_buffered_bytes=MAX_BUFFERED_RESULT_BYTES,
+            try_reserve_result=transport.try_reserve_result,
+        )
+        self.session = Session(settings, FailoverClient(settings, lambda _address: transport), policy, keys)
         self.transport = transport
-        self.keys = self._keys = keys
         self.stored_sql: dict[int, Sql] = {}
         self.refusal: HranaError | None = None
         self.awaits_rollback = False
@@ -74,12 +77,12 @@ class HranaSession(DriverSession):
     @property
     def is_autocommit(self) -> bool:
         """Whether no transaction is open. A lost one counts as open until its rollback."""
-        return not (self.in_transaction or self.awaits_rollback)
+        return not (self.session.in_transaction or self.awaits_rollback)
 
     @property
     def has_local_state(self) -> bool:
         """Whether the session has state, apart from a transaction, that no baton can carry."""
-        return bool(self.stored_sql) or self.may_have_temporary_objects
+        return bool(self.stored_sql) or self.session.may_have_temporary_objects
 
     def resolve(self, sql: Sql | int) -> Sql:
         """Return the text that a request has given, either itself or by the ID of stored SQL."""
@@ -105,7 +108,7 @@ class HranaSession(DriverSession):
         """Run one statement. The caller must close the result."""
         sql = self.resolve(statement.sql)
         _require_statement(sql)
-        self.unsent_results.release_all()  # the earlier results of the request have been written
+        self.transport.unsent_results.release_all()  # the earlier results of the request have been written
         try:
             if sql.verb in _ENDING_VERBS:
                 return await self._end(sql)
@@ -115,79 +118,61 @@ class HranaSession(DriverSession):
                 return await self._begin_statement(sql)
             return await self._execute_creating_default(sql.text, _bind(sql, statement))
         except exceptions.Error as error:
-            raise from_driver_error(error, self.settings.database) from None
+            raise from_driver_error(error, self.session.settings.database) from None
         finally:
-            self._query_cache.clear()  # it only saves the work of a network transport
             self._charge_transaction()
 
-    async def _request(self, request: pb.TransactRequest) -> pb.Result:
-        """Charge a large result of a write transaction, or else abort the transaction before it can commit."""
-        result = await super()._request(request)
-        size_bytes = result.ByteSize()
-        if size_bytes > LARGE_MESSAGE_BYTES and not self.unsent_results.try_reserve(size_bytes):
-            assert self._transaction is not None, "a request leaves its transaction in place"
-            self._transaction.abort()
-            raise exceptions.transaction_lost_error(_UNSENT_RESULTS_REASON)
-        return result
-
     def _charge_transaction(self) -> None:
-        """Charge what the driver retains for the transaction to the memory quota, or else abort the transaction."""
-        if self.in_transaction:
-            savepoints = () if self._deferred is None else self._deferred.savepoints
+        """Charge what the session retains for the transaction to the memory quota, or else abort the transaction."""
+        if self.session.in_transaction and self.refusal is None:
+            savepoints = self.session.unsent_savepoints
             held_bytes = min(self.transport.transaction_bytes, MAX_REPLAY_BYTES) + 4 * sum(map(len, savepoints))
             due_bytes = max(0, held_bytes - self._charged_bytes)
             if len(savepoints) <= MAX_UNSENT_SAVEPOINTS and self._memory.try_reserve(due_bytes):
                 self._charged_bytes += due_bytes
                 return
-            for transaction in (self._transaction, self._deferred):
-                if transaction is not None:
-                    transaction.abort()
-            self._transaction = self._deferred = None
+            self.session.abort()
             self.refusal, self.awaits_rollback = HranaError("TRANSACTION_LOST", _OUT_OF_MEMORY_MESSAGE), True
-        self.session_state.is_read_only = False
+        self.session.session_state.is_read_only = False
         self._memory.release(self._charged_bytes)
         self._charged_bytes = self.transport.transaction_bytes = 0
 
     async def _begin_statement(self, sql: Sql) -> ResultSet:
         is_read_only = sqltext.analyze(sql.text).words in _BEGIN_READONLY
         result = await self._execute_creating_default("BEGIN" if is_read_only else sql.text, [])
-        self.session_state.is_read_only = is_read_only
-        if self._deferred is not None:
-            self._deferred.max_buffered_bytes = MAX_BUFFERED_RESULT_BYTES
+        self.session.session_state.is_read_only = is_read_only
         return result
 
     async def _end(self, sql: Sql) -> ResultSet:
-        """Run COMMIT or ROLLBACK, which fail outside a transaction, unlike the driver's."""
-        statements.parse_transaction_control_or_raise(sql.text)
-        is_rollback, refusal = sql.verb == "ROLLBACK", self.refusal
-        if refusal is not None:
-            if not is_rollback:
-                raise refusal.with_traceback(None)
-            self.awaits_rollback = False
-            if refusal.code != "BATON_REUSED":  # or the rest of a repeated request would run twice
-                self.refusal = None
-        elif not self.in_transaction and self._commit_failure is None:
-            action = "rollback" if is_rollback else "commit"
-            raise exceptions.generic_sqlite_error(f"cannot {action} - no transaction is active")
-        return await self.execute(sql.text, ())
+        """Run COMMIT or ROLLBACK, which may also end a transaction that only the client believes to be open."""
+        is_rollback, refusal = statements.require_control(sql.analysis).verb == "ROLLBACK", self.refusal
+        if refusal is None:
+            return await self.session.execute(sql.text)
+        if not is_rollback:
+            raise refusal.with_traceback(None)
+        self.awaits_rollback = False
+        if refusal.code != "BATON_REUSED":  # or the rest of a repeated request would run twice
+            self.refusal = None
+        await self.session.rollback()
+        return ResultSet()
 
     async def _execute_creating_default(self, sql: str, values: Sequence[object]) -> ResultSet:
         """Run a statement, and create the default database if it is missing."""
         previous, self._snapshot_result = self._snapshot_result, None
-        if previous is not None and self._deferred is not None and sqltext.analyze(sql).is_query:
-            # The driver would buffer all rows that a cursor has not fetched yet.
+        if previous is not None and self.session.state is State.READING and sqltext.analyze(sql).is_query:
+            # The session would buffer all rows that a cursor has not fetched yet.
             previous.abort_stream("a later query of the transaction has closed this cursor: read it to its end first")
         try:
-            result = await self.execute(sql, values)
+            result = await self.session.execute(sql, values)
         except exceptions.OperationalError as error:
-            if self.settings.database != DEFAULT_DATABASE or not exceptions.is_no_such_database(error):
+            if self.session.settings.database != DEFAULT_DATABASE or not exceptions.is_no_such_database(error):
                 raise
             try:
-                await admin.create_database(self.servers, DEFAULT_DATABASE, if_absent=True)
+                await admin.create_database(self.session.servers, DEFAULT_DATABASE, if_absent=True)
             except exceptions.Error as refused:
                 raise error from refused
-            result = await self.execute(sql, values)
-        if self._deferred is not None:
+            result = await self.session.execute(sql, values)
+        if self.session.state is State.READING:
             self._snapshot_result = result if sqltext.analyze(sql).is_query else previous
         return result
 
@@ -211,8 +196,7 @@ class HranaSession(DriverSession):
         Return each result with its last rowid. Return None if the statements have had no effect and
         must run one by one, which is also how the results before a failed statement are found.
         """
-        state = self.session_state
-        if self.refusal is not None or self.in_transaction or state.query_only:
+        if self.refusal is not None or self.session.in_transaction or self.session.session_state.query_only:
             return None
         try:
             texts = [self.resolve(statement.sql) for statement in batch]
@@ -221,23 +205,19 @@ class HranaSession(DriverSession):
             messages = await _encode_statements(texts, batch)
         except HranaError:
             return None
-        self._commit_failure = None
         try:
-            responses = await self._commit_in_one_request(messages)
+            responses = await self.session.commit_statements(messages)
         except exceptions.Error as error:
             has_failed_statement = error.sqlite_errorcode is not None and not exceptions.is_locked(error)
             if has_failed_statement or exceptions.is_no_such_database(error):
                 return None
-            raise from_driver_error(error, self.settings.database) from None
-        results = []
-        for sql, response in zip(texts, responses, strict=True):
-            state.record_result(sql.verb, response)
-            results.append((to_result_set(response, sql.verb), state.state.last_insert_rowid))
-        return results
+            raise from_driver_error(error, self.session.settings.database) from None
+        pairs = zip(texts, responses, strict=True)
+        return [(to_result_set(response, sql.verb), response.last_insert_rowid) for sql, response in pairs]
 
     def abandon(self) -> None:
         """Roll back the open transaction and release the stream's memory, without waiting."""
-        super().abandon()
+        self.session.abandon()
         self._memory.close()
 
 

@@ -1,0 +1,169 @@
+"""What Python's ``sqlite3`` adds to a SQLite connection: implicit transactions, and callbacks around statements."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, TypeVar
+
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.scripts import ScriptRunner
+from dqlite_py.session.session import AutoBegin, Session
+from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL
+from dqlite_py.session.statements import (
+    ParameterValues,
+    encode_chunks,
+    encode_statement,
+    require_control,
+    require_single_statement,
+)
+from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze
+
+T = TypeVar("T")
+
+_ENDING_VERBS: Final = frozenset(("COMMIT", "ROLLBACK"))
+
+
+class Sqlite3Emulation:
+    """Runs the statements of one driver connection on its session, under its ``isolation_level``."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
+        self.trace: Callable[..., None] | None = None  # is called with each statement, and its chunks of parameters
+        self.begin_sql = "BEGIN"  # how the trace shows an implicit BEGIN
+        # For frameworks that end every transaction themselves: unless autocommit is on, releasing
+        # the outermost savepoint does not commit, although it does in sqlite3.
+        self.commits_on_release = True
+        # Whether a schema change begins a transaction under IMMEDIATE.
+        self.ddl_begins_transaction = False
+        level = session.settings.isolation_level
+        self.set_mode(level, autocommit=session.settings.autocommit or level is None)
+
+    def set_mode(self, isolation_level: str | None, *, autocommit: bool) -> None:
+        """Set when transactions begin. ``isolation_level`` applies while ``autocommit`` is off."""
+        self.isolation_level, self.autocommit = isolation_level, autocommit
+        self.session.queries.tracks_reads = not autocommit and isolation_level == "SERIALIZABLE"
+
+    @property
+    def autocommit_value(self) -> int:
+        """The value that ``Connection.autocommit`` returns.
+
+        It is True if autocommit is on and ``isolation_level`` is not None. Otherwise it is -1,
+        sqlite3's ``LEGACY_TRANSACTION_CONTROL``. If autocommit is off, this -1 is a special integer
+        that is falsy.
+        """
+        if not self.autocommit:
+            return LEGACY_TRANSACTION_CONTROL
+        return True if self.isolation_level is not None else int(LEGACY_TRANSACTION_CONTROL)
+
+    def set_autocommit_value(self, value: int) -> None:
+        """Apply a value that was assigned to ``Connection.autocommit``."""
+        if value not in {True, False, -1}:
+            raise ValueError("autocommit must be True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
+        if int(value) == -1:
+            self.set_mode(self.isolation_level, autocommit=self.isolation_level is None)
+        else:
+            self.set_mode(self.isolation_level or "DEFERRED", autocommit=bool(value))
+
+    def _auto_begin(self, analysis: Analysis) -> AutoBegin | None:
+        """Return how a statement begins a transaction if none is open, or None if it does not."""
+        verb, level = analysis.verb, self.isolation_level
+        if verb in DML_VERBS:
+            return AutoBegin.IF_IT_COMPILES if level == "DEFERRED" else AutoBegin.ALWAYS
+        if verb in CONTROL_VERBS:
+            begins = level == "IMMEDIATE" if verb == "BEGIN" else verb == "SAVEPOINT" and not self.commits_on_release
+        elif analysis.pragma is not None and self.session.session_state.stores(analysis.pragma):
+            begins = False
+        elif level == "IMMEDIATE":
+            begins = analysis.is_query or self.ddl_begins_transaction
+        else:
+            begins = level == "SERIALIZABLE" and not analysis.is_query
+        return AutoBegin.ALWAYS if begins else None
+
+    async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
+        """Run one statement with one set of parameters, and return its result."""
+        session, analysis = self.session, analyze(sql)
+        if not analysis.is_single:
+            session.require_open()
+            require_single_statement(analysis)
+        begin = None if self.autocommit else self._auto_begin(analysis)
+        if self.trace is None and not session.functions.is_needed and analysis.verb not in _ENDING_VERBS:
+            return await session.execute(sql, values, consistency, begin)
+        session.require_open()
+        session.functions.require_short(sql)
+        if not session.functions.authorize_emulated(analysis):
+            return ResultSet()
+        if analysis.verb in _ENDING_VERBS:  # unlike in SQLite, these succeed outside a transaction
+            await (self.commit() if require_control(analysis).verb == "COMMIT" else self.rollback())
+            return ResultSet()
+        if self.trace is None:
+            return await self._calling_functions(session.execute(sql, values, consistency, begin))
+        return await self._run(analysis, [encode_statement(analysis, values)], consistency, begin)
+
+    async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
+        """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
+        session, analysis = self.session, analyze(sql)
+        session.require_usable()
+        require_single_statement(analysis)
+        if analysis.verb in CONTROL_VERBS or analysis.is_query:
+            raise exceptions.ProgrammingError("executemany() can only execute statements that write")
+        session.session_state.require_writable()
+        session.functions.require_short(sql)
+        chunks = list(encode_chunks(analysis, runs))
+        if not chunks:
+            return ResultSet(rowcount=0)
+        rows = await self._run(analysis, chunks, None, None if self.autocommit else self._auto_begin(analysis))
+        rows.last_insert_rowid = None
+        return rows
+
+    async def _run(
+        self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement], consistency: str | None, begin: AutoBegin | None
+    ) -> ResultSet:
+        """Call the trace callback for a statement, and run it."""
+        if self.trace is not None:
+            self.session.require_usable()
+            if begin is not None and analysis.verb not in CONTROL_VERBS and not self.session.in_transaction:
+                self.trace(self.begin_sql)
+            self.trace(analysis.sql, *chunks)
+        return await self._calling_functions(self.session.run(analysis, chunks, consistency, begin))
+
+    async def execute_script(self, script: str) -> None:
+        """Commit the open transaction, then run the statements of a script; see ``ScriptRunner.run``."""
+        session = self.session
+        session.require_usable()
+        if "\0" in script:
+            raise exceptions.NullInScript("the script contains a null character")
+        session.functions.require_short(script)
+        await self.commit()
+        before = self.autocommit
+        try:
+            self.set_mode(self.isolation_level, autocommit=True)
+            await self._calling_functions(session.guarded(ScriptRunner(session, self.execute, self.trace).run(script)))
+        finally:
+            self.set_mode(self.isolation_level, autocommit=before)
+
+    async def _calling_functions(self, operation: Awaitable[T]) -> T:
+        """Await an operation. If a Python function fails, raise sqlite3's error, with the exception as its cause."""
+        try:
+            return await operation
+        except exceptions.Error as error:
+            self.session.functions.raise_if_caused(error)
+            raise
+        finally:
+            self.session.functions.end_statement()
+
+    async def commit(self) -> None:
+        """Commit the open transaction, if there is one; see ``Session.commit``."""
+        if self.trace is not None and self.session.in_transaction and not self.session.closed:
+            self.trace("COMMIT")
+        await self.session.commit()
+
+    async def rollback(self) -> None:
+        """Roll back the open transaction, if there is one."""
+        try:
+            if self.trace is not None and self.session.in_transaction and not self.session.closed:
+                self.trace("ROLLBACK")
+        finally:
+            await self.session.rollback()
