@@ -25,7 +25,7 @@ from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.kv import bulk_encoding, compactor, service, validation
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
-from dqlite_py.session import session
+from dqlite_py.session.queries import QueryRunner
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sqltext import inserts
 from dqlite_py.watch import history
@@ -68,8 +68,7 @@ PATCHES = {
     "http1": Patch(Http1Protocol, Http1Protocol._try_fast_path, _decline_async),
     "grpc": Patch(H2Protocol, H2Protocol._try_fast_path, _decline),
     "inline-query": Patch(InlineQueryRunner, InlineQueryRunner.is_eligible, _decline),
-    # The driver does not cache a query that depends on the connection's state.
-    "query-cache": Patch(session, session.depends_on_connection_state, lambda _sql: True),
+    "query-cache": Patch(QueryRunner, QueryRunner._add_to_cache, _decline),
     "merged-inserts": Patch(inserts, inserts.merge_inserts, iter),
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
     "compare-and-put": Patch(service, service.as_compare_and_put, _decline),

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py import client
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.write.write_queue import database_locked_error
-from dqlite_py.session import session
+from dqlite_py.session import writes
 from tests.client.test_outcomes import DriverAndFake, connect_with_table, count
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.fakes.sql_database import FakeDatabase
@@ -30,7 +30,7 @@ def lock_database(monkeypatch: pytest.MonkeyPatch, attempts: range) -> list[int]
         raise database_locked_error()
 
     monkeypatch.setattr(FakeDatabase, "execute", refuse)
-    monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=lambda: sum(waits_ms) / 1000))
+    monkeypatch.setattr(writes, "time", SimpleNamespace(monotonic=lambda: sum(waits_ms) / 1000))
     return waits_ms
 
 

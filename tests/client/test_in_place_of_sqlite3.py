@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 import sqlite3
 import threading
@@ -198,9 +197,7 @@ def calls_of_lower(connection: Any) -> list[Callable[[], Any]]:
     ]
 
 
-@pytest.mark.parametrize("connect", ["network"], indirect=True)
-def test_scripts_batches_and_repeated_queries_run_the_replacement_of_a_built_in(connect: Opener) -> None:
-    connection = connect()
+def assert_replacements_of_built_ins_run(connection: Any) -> None:
     query, *writes = calls_of_lower(connection)
     assert query().fetchall() == [("aB",)]
     for write in writes:
@@ -208,28 +205,14 @@ def test_scripts_batches_and_repeated_queries_run_the_replacement_of_a_built_in(
     assert connection.execute("SELECT * FROM other").fetchall() == [("aB",)] * 3
 
 
-def assert_built_ins_run_without_further_requests(connection: Any) -> None:
-    connection.create_function("floor", 1, math.floor)
-    connection.create_function("lower", 1, str.lower)
-    connection.executescript(SCHEMA)
-    connection.session.functions._query = None  # reading the schema would fail
-    assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
-    connection.execute("INSERT INTO other VALUES (floor(1.5))")
-    assert connection.execute("SELECT a, lower('A') FROM other").fetchall() == [(1, "a")]
-    assert not connection.session.functions.were_sent
-    connection.create_function("own", 0, lambda: 7)
-    assert connection.execute("SELECT own(), floor('x')").fetchall() == [(7, None)]
+def test_scripts_batches_and_repeated_queries_run_the_replacement_of_a_built_in(connect: Opener) -> None:
+    assert_replacements_of_built_ins_run(connect())
 
 
-@pytest.mark.parametrize("connect", ["embedded"], indirect=True)
-def test_an_embedded_member_falls_back_to_built_ins_as_in_earlier_releases(connect: Opener) -> None:
-    assert_built_ins_run_without_further_requests(connect())
-
-
-def test_the_sqlite_scheme_falls_back_to_built_ins_as_in_earlier_releases(url: str) -> None:
+def test_the_sqlite_scheme_runs_the_replacement_of_a_built_in(url: str) -> None:
     engine = create_engine(f"sqlite+{url}")
     with closing(engine.raw_connection()) as connection:
-        assert_built_ins_run_without_further_requests(connection.dbapi_connection)
+        assert_replacements_of_built_ins_run(connection.dbapi_connection)
     engine.dispose()
 
 

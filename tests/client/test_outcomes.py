@@ -11,8 +11,9 @@ import grpc
 import pytest
 
 from dqlite_py import client
-from dqlite_py.session import session, transaction
+from dqlite_py.session import statements, transaction
 from dqlite_py.sql import values
+from dqlite_py.sqltext import analyze
 from harness.ports import free_ports
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.fakes.sql import FakeSql
@@ -360,8 +361,8 @@ def test_executemany_is_one_request_unless_it_is_large(own: DriverAndFake) -> No
 def test_many_small_parameter_sets_respect_the_request_limit(
     monkeypatch: pytest.MonkeyPatch, run: tuple[Any, ...]
 ) -> None:
-    monkeypatch.setattr(session, "MAX_REQUEST_BYTES", 10_000)
-    pieces = list(session._chunk_parameters("INSERT INTO t VALUES (?)", [run] * 6000))
+    monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 10_000)
+    pieces = list(statements.encode_chunks(analyze("INSERT INTO t VALUES (?)"), [run] * 6000))
     assert sum(len(piece.parameters) for piece in pieces) == 6000
     assert max(piece.ByteSize() for piece in pieces) < 10_100
 

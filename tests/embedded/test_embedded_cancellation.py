@@ -20,7 +20,7 @@ from dqlite_py.embedded.transport import AsyncInProcessTransport
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import OperationalError, TransactionLost
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.session import ClientTransaction
+from dqlite_py.session.transaction import ClientTransaction
 from dqlite_py.session.transport import QUERY_RPC, TRANSACT_RPC, CallStream
 
 CHUNKS = 6

@@ -9,8 +9,8 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="interrupted-statement-leaves-its-transaction-open",
-        within="Session.await_aborting_on_interrupt",
-        old="self._transaction.abort()",
+        within="Session.guarded",
+        old="self.abort()",
         new="pass",
         slip="the stream is cancelled anyway, so the next statement seems certain to fail",
         breaks="an interrupted operation is never committed in part",

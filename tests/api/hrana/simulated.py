@@ -15,7 +15,7 @@ from dqlite_py.api.hrana.paths import FORWARD_CALL
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server import ports
-from dqlite_py.session import failover, idempotency_keys, session
+from dqlite_py.session import failover, idempotency_keys, writes
 from tests.api.hrana.hrana_client import decode_rows, execute
 from tests.kit.clients.web_client import call_handler, request
 from tests.kit.simulation.scenarios import run_scenario
@@ -93,7 +93,7 @@ def run_hrana_scenario(folder, scene, **options):
             patch.object(secrets, "token_bytes", random.randbytes),
             patch.object(idempotency_keys, "uuid4", lambda: UUID(bytes=random.randbytes(16))),
             patch.object(failover, "time", clock),
-            patch.object(session, "time", clock),
+            patch.object(writes, "time", clock),
             patch.object(idempotency_keys, "time", clock),
             patch.object(ports, "run_in_daemon_thread", lambda *job: asyncio.ensure_future(_import_inline(*job))),
         ):

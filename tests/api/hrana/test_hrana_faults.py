@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from dqlite_py.api.hrana import handler, session, streams
+from dqlite_py.api.hrana import connection, handler, streams
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
@@ -140,7 +140,7 @@ def test_a_rollback_does_not_let_the_rest_of_a_repeated_request_run(tmp_path):
 
 
 def test_other_tasks_run_while_a_long_batch_is_bound(tmp_path, monkeypatch):
-    bind, events = session._bind, []
+    bind, events = connection._bind, []
 
     def recording_bind(*arguments):
         events.append("bind")
@@ -150,7 +150,7 @@ def test_other_tasks_run_while_a_long_batch_is_bound(tmp_path, monkeypatch):
     async def scene(cluster):
         stream = SimStream(cluster.leader)
         await stream.run(CREATE)
-        monkeypatch.setattr(session, "_bind", recording_bind)
+        monkeypatch.setattr(connection, "_bind", recording_bind)
         assert not any(error_codes(await stream.request(batch(*[f"{INSERT} -- {'x' * 1000}"] * 40))))
         assert events.index("other task") < 20
 

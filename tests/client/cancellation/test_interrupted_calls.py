@@ -13,7 +13,7 @@ import pytest
 import dqlite_py
 from dqlite_py.client import grpc_transport
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import admin, session
+from dqlite_py.session import admin, session, session_state
 from dqlite_py.session.failover import Idempotency
 from dqlite_py.session.transaction import Request
 from dqlite_py.session.transport import EXECUTE_RPC, run_blocking
@@ -102,7 +102,7 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(session, "last_change_count", interrupt)  # called after each response
+        patch.setattr(session_state, "last_change_count", interrupt)  # called after each response
         connection.executemany("INSERT INTO t VALUES (?)", [(bytes(600_000),)] * 2)
     with pytest.raises(dqlite_py.TransactionLost):
         connection.commit()

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dqlite_py.client import blob
-from dqlite_py.session import scripts, session
+from dqlite_py.session import scripts, statements
 from harness.processes import Cluster, spawn
 from harness.products import Dqlite
 from tests.client.cancellation import steps
@@ -49,7 +49,7 @@ def target():
 @pytest.mark.parametrize("level", ["DEFERRED", None])
 @pytest.mark.parametrize("kind", ["asyncio", "blocking", "anywhere"])
 def test_interruptions_are_harmless_among_pipelined_transactions(target, kind, level, monkeypatch, tmp_path):
-    for module in (session, blob, scripts):
+    for module in (statements, blob, scripts):
         monkeypatch.setattr(module, "MAX_REQUEST_BYTES", steps.REQUEST_BYTES)
     seed = f"{kind}/{level}"
     program = steps.program_for_paths([*Random(seed).sample(steps.PATHS, 3), "replay"], seed)

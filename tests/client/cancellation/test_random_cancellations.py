@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from dqlite_py.client import blob
-from dqlite_py.session import scripts, session
+from dqlite_py.session import scripts, statements
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite
@@ -43,7 +43,7 @@ LONG_CASES = [
 
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch):
-    for module in (session, blob, scripts):
+    for module in (statements, blob, scripts):
         monkeypatch.setattr(module, "MAX_REQUEST_BYTES", steps.REQUEST_BYTES)
 
 

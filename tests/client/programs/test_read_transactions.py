@@ -16,6 +16,7 @@ from sqlalchemy import create_engine, event, text
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.session import deferred, spool
+from dqlite_py.session.states import State
 from harness import released
 from harness.embedded import node
 from harness.mixed_versions import released_server
@@ -86,7 +87,7 @@ def assert_snapshot_is_stable(reader, writer):
 
 
 def lose_snapshot(connection):
-    connection.session._deferred._stream.cancel()
+    connection.session._transaction._stream.cancel()
 
 
 def test_a_transaction_that_only_reads_holds_up_no_writer(any_pair):
@@ -192,7 +193,7 @@ def test_unread_rows_wait_on_disk_instead_of_in_memory(url, monkeypatch):
         reader, _ = connect_pair(driver)
         reader.execute("BEGIN")
         overtaken = reader.execute(ROWS)
-        backlog = reader.session._deferred._streaming._backlog
+        backlog = reader.session._transaction._streaming._backlog
         assert value(reader, TOTAL) == 0
         file = backlog._file
         assert os.fstat(file.fileno()).st_size > 300_000
@@ -211,7 +212,7 @@ def test_rows_that_cannot_be_spooled_fail_only_their_cursor(url, monkeypatch, ob
         reader, _ = connect_pair(driver)
         reader.execute("BEGIN")
         overtaken = reader.execute(ROWS)
-        backlog = reader.session._deferred._streaming._backlog
+        backlog = reader.session._transaction._streaming._backlog
         assert value(reader, TOTAL) == 0
         if obstacle == "fork":
             backlog.leave_behind()
@@ -251,7 +252,7 @@ def test_which_forms_of_begin_take_the_write_lock(pair, level, statements, locks
     connection.isolation_level = level
     for sql in statements:
         connection.execute(sql)
-    assert (connection.session._transaction is not None) == locks
+    assert (connection.session.state is State.WRITING) == locks
 
 
 def test_sqlalchemy_reads_a_snapshot_if_it_emits_begin(pair, url):
@@ -333,7 +334,7 @@ def test_on_a_released_server_the_first_read_takes_the_write_lock(commit):
         reader, writer = connect_pair(driver)
         for sql in ("BEGIN", "SAVEPOINT a", FIRST):
             reader.execute(sql)
-        assert reader.session._transaction is not None
+        assert reader.session.state is State.WRITING
         for sql in ("UPDATE t SET v = 5", "ROLLBACK TO a", "UPDATE t SET v = v + 1", "COMMIT"):
             reader.execute(sql)
         assert value(writer, TOTAL) == 2
@@ -413,8 +414,8 @@ def run_interleaved(url, seed, steps, fault):
 
 def test_interleaved_transactions_are_serializable(url):
     def fault(random, connection):
-        transaction = connection.session._deferred
-        if random.random() < 0.2 and transaction is not None and transaction._stream is not None:
+        transaction = connection.session._transaction
+        if random.random() < 0.2 and connection.session.state is State.READING and transaction._stream is not None:
             lose_snapshot(connection)
             return True
         return False
