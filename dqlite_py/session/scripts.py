@@ -22,12 +22,15 @@ from dqlite_py.sqltext import DML_VERBS, inserts
 
 MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
 MAX_BATCH_STATEMENTS = 1000
+_DEFINE_ORDER = ("references", "rename", "trigger")  # words of definitions that may make the order of rows matter
 _SAVEPOINT = "dqlite_py_merged_inserts"
-# Whether foreign keys are on, whether one refers to its own table, and whether one is deferred.
-_FOREIGN_KEYS = """SELECT foreign_keys,
+# The facts that decide on optimizations; see ``_allowed_optimizations``.
+_SCHEMA_FACTS = """SELECT foreign_keys,
     EXISTS (SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k
         WHERE t.type = 'table' AND k."table" = t.name COLLATE NOCASE),
-    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%deferred%')
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'trigger'),
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%deferred%'),
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%changes%(%')
     FROM pragma_foreign_keys"""
 
 
@@ -51,8 +54,9 @@ class ScriptRunner:
     ) -> None:
         self._session, self._execute, self._trace_one = session, execute, trace
         self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
-        self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
-        self._declares_foreign_key = self._declares_deferred = self._declares_temporary = False
+        self._schema_facts: tuple[Any, ...] | None = None  # the row of _SCHEMA_FACTS
+        self._definitions = ""  # the script's CREATE and ALTER statements, in lower case
+        self._declares_temporary = False
 
     async def run(self, script: str) -> None:
         """Run the statements of a script atomically. No transaction may be open.
@@ -62,9 +66,7 @@ class ScriptRunner:
         are committed separately.
         """
         parts = [part for part in map(sqltext.analyze, sqltext.split_statements(script)) if part.verb]
-        definitions = " ".join(part.sql for part in parts if part.verb in {"CREATE", "ALTER"}).lower()
-        self._declares_foreign_key = "references" in definitions or "rename" in definitions
-        self._declares_deferred = "deferred" in definitions
+        self._definitions = " ".join(part.sql for part in parts if part.verb in {"CREATE", "ALTER"}).lower()
         self._declares_temporary = any(map(creates_temporary_object, parts))
         if any(part.verb in sqltext.CONTROL_VERBS for part in parts):
             await self._in_order(parts)
@@ -143,22 +145,23 @@ class ScriptRunner:
         The first says whether consecutive INSERTs may be merged into one statement. The second says
         whether several statements may share one commit.
 
-        Both optimizations can delay the check of a foreign key. A foreign key that refers to its
-        own table rules out merging. A deferred foreign key rules out a shared commit. The schema is
-        queried only once. Foreign keys that the script itself declares are detected in its text.
+        Both delay the check of a foreign key. A key that refers to its own table, or a trigger that
+        may write a related one, rules out merging, and a deferred key a shared commit. Merging also
+        alters what changes() returns to a trigger or a default. The schema is queried only once, so
+        the script's own definitions are searched too.
         """
-        state = self._session.session_state.state
-        if state.HasField("foreign_keys") and not state.foreign_keys:
-            return True, True
-        if self._declares_temporary or self._session.may_have_temporary_objects:
-            return False, False  # the query covers only the main schema
-        if self._foreign_keys is None:
-            self._foreign_keys = await self._session.query_first_row(_FOREIGN_KEYS) or (True, True, True)
-        by_default, refers_to_itself, is_deferred = self._foreign_keys
-        if not (by_default or state.foreign_keys):
-            return True, True
-        may_merge = not (refers_to_itself or self._declares_foreign_key)
-        return may_merge, not (is_deferred or self._declares_deferred)
+        session, state, defined = self._session, self._session.session_state.state, self._definitions
+        is_off = state.HasField("foreign_keys") and not state.foreign_keys
+        if self._declares_temporary or session.may_have_temporary_objects:
+            return False, is_off  # the query covers only the main schema
+        if self._schema_facts is None:
+            self._schema_facts = await session.query_first_row(_SCHEMA_FACTS) or (True,) * 5
+        by_default, refers_to_itself, has_trigger, is_deferred, calls_changes = self._schema_facts
+        may_merge = not (calls_changes or "changes" in defined)
+        if is_off or not (by_default or state.foreign_keys):
+            return may_merge, True
+        may_order_rows = refers_to_itself or has_trigger or any(word in defined for word in _DEFINE_ORDER)
+        return may_merge and not may_order_rows, not (is_deferred or "deferred" in defined)
 
     async def _try_in_one_request(self, texts: Sequence[str]) -> bool:
         """Commit statements in one request. Return False if one fails, which undoes all of them."""

@@ -114,9 +114,11 @@ def test_a_function_can_change_within_a_transaction_and_with_temporary_tables(co
 
 
 def test_statements_that_call_no_function_need_no_callbacks(connection: Any) -> None:
+    connection.isolation_level = None
+    connection.execute("CREATE TABLE u(size)")
     register_functions(connection)
     connection.create_function("floor", 1, int)
-    connection.executescript("CREATE TABLE u(size); INSERT INTO u VALUES (1); INSERT INTO u VALUES (2)")
+    connection.executescript("INSERT INTO u VALUES (1); INSERT INTO u VALUES (2)")
     connection.executemany("INSERT INTO t VALUES (?)", [(1,), (2,)])
     connection.commit()
     assert connection.execute("SELECT count(size) FROM t, u").fetchall() == [(4,)]

@@ -87,7 +87,15 @@ def connect(request: pytest.FixtureRequest, member: tuple[dqlite_py.Node, str], 
 
 
 def test_the_module_has_the_names_of_sqlite3() -> None:
-    imported_or_deprecated = {"collections", "datetime", "time", "enable_shared_cache", "version", "version_info"}
+    imported_or_deprecated = {
+        "collections",
+        "datetime",
+        "dump",
+        "time",
+        "enable_shared_cache",
+        "version",
+        "version_info",
+    }
     names = {name for name in dir(sqlite3) if not name.startswith("_")} - imported_or_deprecated
     assert names - {*dir(dqlite_py)} == {"dbapi2"}
     assert dqlite_py.dbapi2.connect is dqlite_py.connect

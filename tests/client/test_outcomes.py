@@ -314,13 +314,15 @@ def test_a_serializable_write_fails_if_its_reads_are_stale(own: DriverAndFake) -
     assert count(connection) == 2
 
 
-def test_a_local_read_causes_no_conflict(own: DriverAndFake) -> None:
+@pytest.mark.parametrize("consistency", ["local", "bounded(5)"])
+def test_a_read_at_any_consistency_causes_a_conflict(own: DriverAndFake, consistency: str) -> None:
     connection = connect_with_table(own, isolation_level="SERIALIZABLE")
-    connection.execute("SELECT * FROM t", consistency="local").fetchall()
+    connection.execute("SELECT * FROM t", consistency=consistency).fetchall()
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (1)")
-    connection.execute("INSERT INTO t VALUES (2)")
-    connection.commit()
-    assert count(connection) == 2
+    with pytest.raises(client.TransactionLost, match="another writer"):
+        connection.execute("INSERT INTO t VALUES (2)")
+    connection.rollback()
+    assert count(connection) == 1
 
 
 def test_immediate_transactions_hold_the_database_from_their_first_read(own: DriverAndFake) -> None:

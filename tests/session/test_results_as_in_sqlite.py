@@ -1,0 +1,138 @@
+"""Short programs in which a session once guessed wrongly. Each must end as it does with ``sqlite3``."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+import dqlite_py
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.transaction import ReadSet, are_equivalent
+
+COUNTERS = "SELECT changes(), total_changes(), last_insert_rowid()"
+
+
+class Order:
+    """An integer that is no ``int``, like those of NumPy."""
+
+    def __init__(self, value):
+        self.value = value
+
+    def __index__(self):
+        return self.value
+
+
+def attempt(connection, sql):
+    try:
+        return connection.execute(sql).fetchall()
+    except sqlite3.Error as error:
+        return str(error)
+
+
+def failed_statements(connection):
+    connection.executescript(
+        "CREATE TABLE t (a UNIQUE); CREATE TABLE log (a);"
+        "CREATE TRIGGER logged AFTER INSERT ON t BEGIN INSERT INTO log VALUES (new.a); END"
+    )
+    seen = []
+    for number, begin in enumerate(("SELECT 1", "BEGIN")):
+        connection.execute(begin)
+        for offset, clause in enumerate(("FAIL", "ABORT", "IGNORE", "ROLLBACK")):
+            key = 100 * number + 10 * offset
+            seen.append(attempt(connection, f"INSERT OR {clause} INTO t VALUES ({key}), ({key + 1}), ({key})"))
+            seen += [attempt(connection, COUNTERS), attempt(connection, "SELECT * FROM t"), connection.in_transaction]
+    return seen
+
+
+def collation_with_integer_like_results(connection):
+    connection.create_collation("own", lambda first, second: Order((first > second) - (first < second)))
+    connection.executescript("CREATE TABLE t (a); INSERT INTO t VALUES ('a'), ('b'), ('c')")
+    connection.execute("DELETE FROM t WHERE a = 'b' COLLATE own")
+    return attempt(connection, "SELECT * FROM t")
+
+
+def function_that_only_a_late_parameter_set_reaches(connection):
+    connection.create_function("own", 1, str.upper)
+    connection.executescript(
+        "CREATE TABLE t (a); CREATE TABLE source (a); INSERT INTO source VALUES ('x');"
+        "CREATE VIEW shown AS SELECT rowid, own(a) AS a FROM source;"
+        "CREATE VIRTUAL TABLE search USING fts5(a, content=shown); BEGIN"
+    )
+    sql = "INSERT INTO t VALUES (CASE WHEN ? THEN (SELECT a FROM search) END)"
+    return connection.executemany(sql, [(0,), (0,), (1,)]).rowcount, attempt(connection, "SELECT * FROM t")
+
+
+def statement_that_does_not_compile_after_a_blob_write(connection):
+    connection.executescript("CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(2))")
+    connection.isolation_level = "DEFERRED"
+    with connection.blobopen("t", "a", 1) as blob:
+        blob.write(b"ab")
+    failure = attempt(connection, "UPDATE t SET a = missing(a)")
+    connection.commit()
+    return failure, attempt(connection, "SELECT * FROM t")
+
+
+def script_whose_trigger_reads_changes(connection):
+    connection.executescript(
+        "CREATE TABLE t (a); CREATE TABLE log (a);"
+        "CREATE TRIGGER logged BEFORE INSERT ON t BEGIN INSERT INTO log VALUES (changes()); END"
+    )
+    connection.executescript("".join(f"INSERT INTO t VALUES ({number});" for number in range(40)))
+    return attempt(connection, "SELECT * FROM log")
+
+
+def table_expression_named_like_a_verb(connection):
+    connection.isolation_level = "DEFERRED"
+    cursor = connection.execute("WITH replace AS (SELECT 1) SELECT * FROM replace")
+    return cursor.fetchall(), cursor.rowcount, connection.in_transaction
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "program",
+    [
+        failed_statements,
+        collation_with_integer_like_results,
+        function_that_only_a_late_parameter_set_reaches,
+        statement_that_does_not_compile_after_a_blob_write,
+        script_whose_trigger_reads_changes,
+        table_expression_named_like_a_verb,
+    ],
+)
+def test_a_program_ends_as_with_sqlite3(program, shared_url):
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as local:
+        expected = program(local)
+    with closing(dqlite_py.connect(shared_url, isolation_level=None)) as connection:
+        assert program(connection) == expected
+
+
+def response(*values, **counters):
+    rows = [pb.Row(values=values)] if values else []
+    return pb.TransactResponse(result=pb.Result(rows=rows, **counters), open=True)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (response(pb.Value(integer=1)), response(pb.Value(real=1))),
+        (response(pb.Value(real=0.0)), response(pb.Value(real=-0.0))),
+        (response(total_changes=1), response(total_changes=0)),
+        (response(rows_affected=2, changes=0), response(rows_affected=2, changes=1)),
+        (
+            pb.TransactResponse(error={"code": 19, "counters": {"changes": 1}}),
+            pb.TransactResponse(error={"code": 19, "counters": {"changes": 2}}),
+        ),
+    ],
+)
+def test_a_replay_compares_types_and_all_counters(first, second):
+    assert are_equivalent(first, first)
+    assert not are_equivalent(first, second)
+
+
+def test_a_later_read_of_an_older_version_is_the_one_that_counts():
+    reads = ReadSet()
+    for version in (10, 8, 12):
+        reads.add(pb.QueryResponse(version=version, tables={"names": ["t"]}))
+    assert reads.to_messages() == [pb.Read(version=8, tables=["t"])]
