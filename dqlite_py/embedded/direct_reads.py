@@ -3,20 +3,32 @@
 from __future__ import annotations
 
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from dqlite_py.embedded.thread import MemberThread
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.exceptions import interrupted_error
+from dqlite_py.session.exceptions import from_statement_error, interrupted_error
+from dqlite_py.session.function_calls import CallEvaluator
+from dqlite_py.session.functions import ConnectionFunctions
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Consistency
 from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.values import has_adapter
-from dqlite_py.sql.values import decode_connection_state
-from dqlite_py.sqlite.user.statements import DEFAULT_CONNECTION_STATE, run_direct_query
+from dqlite_py.sql.callbacks import decode_registrations
+from dqlite_py.sql.values import decode_callback_names, decode_connection_state, encode_error
+from dqlite_py.sqlite.user.app_functions import AppFunctions
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.programs import NeedsCallbacks
+from dqlite_py.sqlite.user.statements import (
+    DEFAULT_CONNECTION_STATE,
+    DirectQueryResult,
+    StatementError,
+    run_direct_query,
+)
 from dqlite_py.sqltext import Analysis
 
 # Types that SQLite binds directly. The session converts or refuses all others.
@@ -29,22 +41,41 @@ def read_directly(
 ) -> ResultSet | None:
     """Run a query outside a transaction in the calling thread, as ``Policy.read_directly``.
 
-    Return None if the query cannot run here or fails. The session then passes it to the member's thread.
+    Return None if the query cannot run here, or fails without Python functions. The session then passes
+    it to the member's thread.
     """
     if level.level == sql_pb2.BOUNDED or analysis.mentions_pragma or member.is_in_forked_child:
         return None
-    if session.queries.tracks_reads or session.functions.callbacks is not None or not _are_native(values):
+    if session.queries.tracks_reads or session.functions.apply_to_all_statements or not _are_native(values):
         return None
     if level.level == sql_pb2.LINEARIZABLE and not _try_read_barrier(member):
         return None
     counters, interruptions = session.session_state.counters, session.servers.interruptions  # a view may read them
     state = DEFAULT_CONNECTION_STATE if counters is None else decode_connection_state(counters)
-    query = partial(run_direct_query, sql=analysis.sql, parameters=values, state=state)
+    run = run_direct_query if session.functions.callbacks is None else partial(_run_with_functions, session.functions)
+    query: Any = partial(run, sql=analysis.sql, parameters=values, state=state)
     if (result := member.databases.read_on_caller_thread(session.settings.database, query)) is not None:
+        if isinstance(result, Exception):
+            raise from_statement_error(encode_error(result)) if isinstance(result, StatementError) else result
         return ResultSet.from_local_rows(result.columns, result.rows)
     if session.servers.interruptions != interruptions:
         raise interrupted_error()
     return None
+
+
+def _run_with_functions(
+    functions: ConnectionFunctions, connection: object, sql: str, parameters: Any, state: ConnectionState
+) -> DirectQueryResult | Exception | None:
+    """Run a query of a connection that has registrations, and install them only if SQLite may call one.
+
+    A query that has called a function returns its error, because the general path would repeat the calls.
+    """
+    callbacks = functions.callbacks
+    assert callbacks is not None
+    with suppress(NeedsCallbacks):
+        return run_direct_query(connection, sql, parameters, state, registered=decode_callback_names(callbacks))
+    evaluator = CallEvaluator(functions.implementations, callbacks)
+    return AppFunctions(decode_registrations(callbacks), evaluator.call).run_query(connection, sql, parameters, state)
 
 
 def _are_native(values: ParameterValues) -> bool:

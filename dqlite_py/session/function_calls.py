@@ -18,7 +18,12 @@ Call = sql_pb2.FunctionCall
 
 MAX_RESULT_BYTES: Final = 1 << 20  # servers refuse requests above 1.5 MiB by default
 FAILED_MESSAGE: Final = "user-defined function raised exception"  # sqlite3's text
-_METHOD_NAMES: Final = {Call.STEP: "step", Call.INVERSE: "inverse", Call.VALUE: "value", Call.FINALIZE: "finalize"}
+_METHOD_NAMES: Final[dict[int, str]] = {
+    Call.STEP: "step",
+    Call.INVERSE: "inverse",
+    Call.VALUE: "value",
+    Call.FINALIZE: "finalize",
+}
 
 
 class Implementation(NamedTuple):
@@ -51,22 +56,37 @@ class CallEvaluator:
         """
         result = sql_pb2.FunctionResult()
         for call in calls.calls:
-            implementation = self._implementations[call.function]
             try:
-                _encode_result(result.value, self._run(implementation, call))
+                _encode_result(
+                    result.value, self._run(call.function, call.method, call.instance, decode_row(call.arguments))
+                )
             except Exception as error:
-                report_callback_error(error, implementation.target)
-                if call.method == Call.FINALIZE and call.instance in self._windows:
-                    continue  # SQLite only releases a window there, and ignores the error
-                self._error = _statement_error(error, self._message)
-                self._error.__cause__ = error
-                return sql_pb2.FunctionResult(failed=True)
+                if self._record_failure(error, call.function, call.method, call.instance):
+                    return sql_pb2.FunctionResult(failed=True)
         return result
 
-    def _run(self, implementation: Implementation, call: sql_pb2.FunctionCall) -> object:
-        arguments = decode_row(call.arguments)
-        if call.method != Call.CALL:
-            return self._run_method(implementation.target, call, arguments)
+    def call(self, function: int, method: int, instance: int, arguments: Any) -> object:
+        """Run one call for SQLite in this process. Return its value, or raise the error of the statement."""
+        try:
+            return _to_sql_value(self._run(function, method, instance, arguments))
+        except Exception as error:
+            if not self._record_failure(error, function, method, instance):
+                return None
+        raise self._take_error()
+
+    def _record_failure(self, error: Exception, function: int, method: int, instance: int) -> bool:
+        """Report the exception of a call, and return whether it fails the statement."""
+        report_callback_error(error, self._implementations[function].target)
+        if method == Call.FINALIZE and instance in self._windows:
+            return False  # SQLite only releases a window there, and ignores the error
+        self._error = _statement_error(error, self._message)
+        self._error.__cause__ = error
+        return True
+
+    def _run(self, function: int, method: int, instance: int, arguments: Any) -> object:
+        implementation = self._implementations[function]
+        if method != Call.CALL:
+            return self._run_method(implementation.target, method, instance, arguments)
         if implementation.message.kind == sql_pb2.Function.AUTHORIZER:
             return run_authorizer(implementation.target, *arguments)
         if implementation.message.kind != sql_pb2.Function.COLLATION:
@@ -75,24 +95,24 @@ class CallEvaluator:
         self._message = "user-defined collation raised exception"
         return collation_order(implementation.target(*arguments))
 
-    def _run_method(self, aggregate_class: Callable[..., Any], call: sql_pb2.FunctionCall, arguments: Any) -> object:
-        if call.method in {Call.VALUE, Call.INVERSE}:
-            self._windows.add(call.instance)
-        if call.instance not in self._aggregates:
-            if call.method != Call.STEP:
+    def _run_method(self, aggregate_class: Callable[..., Any], method: int, instance: int, arguments: Any) -> object:
+        if method in {Call.VALUE, Call.INVERSE}:
+            self._windows.add(instance)
+        if instance not in self._aggregates:
+            if method != Call.STEP:
                 return None  # as in sqlite3, an aggregate without rows is NULL
             self._message = "user-defined aggregate's '__init__' method raised error"
-            self._aggregates[call.instance] = aggregate_class()
-        aggregate, name = self._aggregates[call.instance], _METHOD_NAMES[call.method]
-        if call.method == Call.FINALIZE:
-            del self._aggregates[call.instance]
+            self._aggregates[instance] = aggregate_class()
+        aggregate, name = self._aggregates[instance], _METHOD_NAMES[method]
+        if method == Call.FINALIZE:
+            del self._aggregates[instance]
         self._message = f"user-defined aggregate's '{name}' method not defined"
-        method = getattr(aggregate, name)
+        bound = getattr(aggregate, name)
         self._message = f"user-defined aggregate's '{name}' method raised error"
-        value = method(*arguments)
-        if call.method == Call.VALUE:
+        value = bound(*arguments)
+        if method == Call.VALUE:
             self._message = "unable to set result from user-defined aggregate's 'value' method"
-        return value if call.method in {Call.VALUE, Call.FINALIZE} else None
+        return value if method in {Call.VALUE, Call.FINALIZE} else None
 
     def raise_if_caused(self, error: exceptions.Error) -> None:
         """Raise the failure of a function, if ``error`` is the server's report of it."""
@@ -124,21 +144,30 @@ def run_authorizer(authorizer: Callable[..., Any], *arguments: object) -> int:
     return int(verdict) if isinstance(verdict, int) and verdict in {SQLITE_OK, SQLITE_IGNORE} else SQLITE_DENY
 
 
-def _encode_result(message: sql_pb2.Value, value: object) -> None:
-    """Encode the result of a function. As in sqlite3, no adapter applies, and any buffer is a blob."""
+def _encode_result(message: sql_pb2.Value, result: object) -> None:
+    value = _to_sql_value(result)
     if value is None:
         message.Clear()
     elif isinstance(value, int):
-        if not INTEGER_MIN <= value <= INTEGER_MAX:
-            raise OverflowError("Python int too large to convert to SQLite INTEGER")
-        message.integer = int.__int__(value)
+        message.integer = value
     elif isinstance(value, float):
         message.real = value
     else:
-        data = value.encode() if isinstance(value, str) else _to_bytes(value)
+        data = value.encode() if isinstance(value, str) else value
         if len(data) > MAX_RESULT_BYTES:
             raise OverflowError(f"the result of a user-defined function cannot exceed {MAX_RESULT_BYTES >> 20} MiB")
         setattr(message, "text" if isinstance(value, str) else "blob", data)
+
+
+def _to_sql_value(value: object) -> int | float | str | bytes | None:
+    """Convert the result of a function. As in sqlite3, no adapter applies, and any buffer is a blob."""
+    if isinstance(value, int):
+        if not INTEGER_MIN <= value <= INTEGER_MAX:
+            raise OverflowError("Python int too large to convert to SQLite INTEGER")
+        return int.__int__(value)
+    if isinstance(value, str):
+        return value if value.isascii() else value.encode().decode()  # a lone surrogate raises
+    return value if value is None or isinstance(value, float) else _to_bytes(value)
 
 
 def _to_bytes(value: Any) -> bytes:

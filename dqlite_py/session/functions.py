@@ -41,7 +41,7 @@ class ConnectionFunctions:
         self.limits: dict[int, int] = {}  # those of SQLite's that the program has lowered, by category
         self.callbacks: sql_pb2.Callbacks | None = None
         self.is_needed = self.apply_to_all_statements = self.were_sent = False
-        self._implementations: list[Implementation] = []  # in the order of ``callbacks``
+        self.implementations: list[Implementation] = []  # in the order of ``callbacks``
         self._authorizer_numbers = count()
         self._evaluator: CallEvaluator | None = None  # of the running statement
 
@@ -97,7 +97,7 @@ class ConnectionFunctions:
         implementations = [*self.registered.values(), *filter(None, [self.authorizer])]
         limits = {category: value for category, value in self.limits.items() if category != SQLITE_LIMIT_SQL_LENGTH}
         callbacks = sql_pb2.Callbacks(functions=[one.message for one in implementations], limits=limits)
-        self._implementations, self.callbacks = implementations, callbacks if implementations or limits else None
+        self.implementations, self.callbacks = implementations, callbacks if implementations or limits else None
         self.is_needed = bool(implementations or self.limits)
         self.apply_to_all_statements = self.authorizer is not None or bool(limits)
 
@@ -121,7 +121,7 @@ class ConnectionFunctions:
 
     def new_evaluator(self) -> CallEvaluator:
         """Return the evaluator for a statement that is about to be sent with callbacks."""
-        self._evaluator = CallEvaluator(self._implementations, self.callbacks or sql_pb2.Callbacks())
+        self._evaluator = CallEvaluator(self.implementations, self.callbacks or sql_pb2.Callbacks())
         self.were_sent = True
         return self._evaluator
 

@@ -128,10 +128,7 @@ class CallingStatement(Generic[T]):
         if len(declared) > MAX_FUNCTIONS or any(function.kind not in {*Kind} for function in declared):
             message = f"a statement takes at most {MAX_FUNCTIONS} functions, each of a known kind"
             raise whole_request_error(SQLITE_MISUSE, message)
-        self._registrations = [
-            Registration(Kind(function.kind), function.name, function.argument_count, function.deterministic)
-            for function in declared
-        ]
+        self._registrations = decode_registrations(self._callbacks)
         functions = self._functions = ClientFunctions.for_connection(session)
         with functions.guarding(), functions.calling(self._registrations, self._callbacks.limits, self):
             yield
@@ -204,6 +201,13 @@ class CallingStatement(Generic[T]):
         self._waited_s += time.monotonic() - started_s
         assert result is not None
         return result
+
+
+def decode_registrations(callbacks: pb.Callbacks) -> list[Registration]:
+    """Return a client's registrations, whose kinds must be known."""
+    return [
+        Registration(Kind(one.kind), one.name, one.argument_count, one.deterministic) for one in callbacks.functions
+    ]
 
 
 def _timeout_reason(name: str, limits: SqlTimeLimits, *, is_total: bool) -> str:

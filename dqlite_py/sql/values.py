@@ -114,9 +114,12 @@ def decode_registered_names(
     request: pb.QueryRequest | pb.ExecuteRequest | pb.TransactRequest.ExecuteWithCallbacks,
 ) -> RegisteredNames | None:
     """Return the names in the callbacks of a request, or None if it has no callbacks."""
-    if not request.HasField("callbacks"):
-        return None
-    encoded = request.callbacks.SerializeToString()
+    return decode_callback_names(request.callbacks) if request.HasField("callbacks") else None
+
+
+def decode_callback_names(callbacks: pb.Callbacks) -> RegisteredNames:
+    """Return the names that a client has registered."""
+    encoded = callbacks.SerializeToString()
     return (_cached_names if len(encoded) <= _MAX_CACHED_CALLBACKS_BYTES else _decode_names)(encoded)
 
 

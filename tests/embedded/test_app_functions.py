@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import dqlite_py
+from dqlite_py.session.session import Session
 from dqlite_py.sqlite import readers
 from harness.processes import addresses
 from harness.products import TOKEN
@@ -170,3 +171,33 @@ def test_a_replaced_built_in_stays_available_to_other_connections(node: dqlite_p
             assert own.execute(built_ins).fetchall() == [("mine", 0)]
             assert own.execute("SELECT unrelated()").fetchall() == [(0,)]
             assert other.execute(built_ins).fetchall() == [("a", 1)]
+
+
+def test_registrations_keep_queries_in_the_calling_thread(
+    node: dqlite_py.Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[Any] = []
+    with closing(node.connect("direct", create=True, autocommit=True)) as own:
+        own.executescript("CREATE TABLE t(a); INSERT INTO t VALUES ('x'); CREATE VIEW v AS SELECT noted(a) FROM t")
+        own.create_function("floor", 1, lambda _: "mine")
+        own.create_function("regexp", 2, lambda *_: "mine")
+        own.create_function("noted", 1, calls.append)
+        with monkeypatch.context() as patched:
+            patched.delattr(Session, "run")  # the general path
+            assert own.execute("SELECT a AS floor FROM t").fetchall() == [("x",)]
+            assert own.execute("SELECT *, 1 REGEXP 2 FROM v").fetchall() == [(None, "mine")]
+            with pytest.raises(sqlite3.OperationalError, match="malformed JSON"):
+                own.execute("SELECT noted(a), json(a) FROM t")
+        assert own.execute("SELECT noted(1), floor(1)").fetchall() == [(None, "mine")]
+    assert calls == ["x", "x", 1]
+
+
+def test_a_collation_works_on_every_path_after_a_direct_query(node: dqlite_py.Node) -> None:
+    query = "SELECT 'a' = 'b' COLLATE alike"
+    with closing(node.connect("app", create=True)) as own:
+        own.create_collation("alike", lambda *_: 0)
+        for level in ("local", "local", "bounded(1)") * 4:
+            assert own.execute(query, consistency=level).fetchall() == [(1,)]
+        own.create_collation("alike", lambda *_: 1 // 0)
+        with pytest.raises(sqlite3.OperationalError, match="collation raised"):
+            own.execute(query)

@@ -13,7 +13,9 @@ import pytest
 from dqlite_py.sqlite.user import django_functions
 from dqlite_py.sqlite.user.app_functions import AppFunctions
 from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner, run_direct_query
+from dqlite_py.sqlite.user.client_functions import Kind, Registration
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.statements import DirectQueryResult, StatementError, StatementRunner, run_direct_query
 from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
@@ -167,11 +169,11 @@ def test_regular_expressions_never_run_on_the_event_loop() -> None:
 
 
 def test_an_application_function_of_the_same_name_overrides_for_one_query() -> None:
-    connection, lending = apsw.Connection(":memory:"), AppFunctions()
-    Authorizer.for_connection(connection)
-    lending.set_function("MD5", 1, lambda _: "mine", deterministic=True)
-    with lending.installed_on(connection):
-        assert connection.execute("SELECT md5('a')").fetchall() == [("mine",)]
+    connection = apsw.Connection(":memory:")
+    functions = AppFunctions([Registration(Kind.SCALAR, "MD5", 1, True)], lambda *_: "mine")
+    result = functions.run_query(connection, "SELECT md5('a')", (), ConnectionState())
+    assert isinstance(result, DirectQueryResult)
+    assert result.rows == [("mine",)]
     assert connection.execute("SELECT length(md5('a'))").fetchall() == [(32,)]
     connection.close(True)
 

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.sqlite.user import programs
 from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner, run_direct_query
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
 from dqlite_py.sqlite.user.table_access import TableSet, tables_overlap, union_tables
 
 SCHEMA = """
@@ -56,7 +56,7 @@ def session() -> apsw.Connection:
 
 
 def run(session: apsw.Connection, sql: str) -> tuple[TableSet, TableSet]:
-    running = StatementRunner(session, is_late=bool, max_result_bytes=10_000)
+    running = StatementRunner(session, is_late=bool, max_result_bytes=100_000)
     return running.run(sql).written_tables, running.table_access().read_tables
 
 
@@ -139,7 +139,7 @@ def test_a_write_changes_only_its_write_set_and_only_queries_that_read_it(seed: 
     queries = [rng.choice(QUERIES).format(*rng.choices(TABLES, k=2)) for _ in range(12)]
     queries += [f"SELECT * FROM {table}" for table in TABLES]
     for _ in range(80):
-        before = [run_direct_query(session, query, ()) for query in queries]
+        before = [(session.execute(query).fetchall(), run(session, query)[1]) for query in queries]
         write = rng.choice(WRITES).format(*rng.choices(TABLES, k=2))
         runner = StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True)
         try:
@@ -147,11 +147,10 @@ def test_a_write_changes_only_its_write_set_and_only_queries_that_read_it(seed: 
         except StatementError as error:
             written = runner.tables_written_despite(error)
         assert written is not None
-        for query, result in zip(queries, before, strict=True):
-            assert result is not None
-            assert result.read_tables is not None
-            if not tables_overlap(result.read_tables, written):
-                assert session.execute(query).fetchall() == result.rows, (write, query)
+        for query, (rows, read) in zip(queries, before, strict=True):
+            assert read is not None
+            if not tables_overlap(read, written):
+                assert session.execute(query).fetchall() == rows, (write, query)
         session.execute("DELETE FROM e WHERE rowid > 9; DELETE FROM ä_ WHERE rowid > 9; DELETE FROM Ä WHERE k IS NULL")
 
 

@@ -305,10 +305,13 @@ class Authorizer:
             self._find_callable_functions(touched)
         if touched.callable_functions is None or not touched.callable_functions.isdisjoint(names.functions):
             raise NeedsCallbacks
-        if names.collations:
-            with self._disabled():
-                if not self._schema.programs(self._connection).collations().isdisjoint(names.collations):
-                    raise NeedsCallbacks
+        if names.collations and not self.known_collations().isdisjoint(names.collations):
+            raise NeedsCallbacks
+
+    def known_collations(self) -> frozenset[str]:
+        """Return the collations of the server, and those that the schema named at its last refresh."""
+        with self._disabled():
+            return self._schema.programs(self._connection).collations()
 
     def _find_callable_functions(self, touched: TableAccess) -> None:
         """Compile the current statement without running it, and record the functions that it may call."""

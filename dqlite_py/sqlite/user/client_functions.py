@@ -113,9 +113,9 @@ class ClientFunctions:
         self._server_callees = set(callees.BUILT_IN_COLLATIONS)
         self._server_argument_counts: dict[str, set[int]] = {}  # of functions that are not SQLite's own
         # Not the table pragma_function_list, which a user's table or view can shadow.
-        for name, is_built_in, _, _, argument_count, _ in connection.execute("PRAGMA function_list"):
+        for name, is_of_sqlite, _, _, argument_count, _ in connection.execute("PRAGMA function_list"):
             self._server_callees.add(Callee("function", sqltext.fold_case(str(name))))
-            if not is_built_in:
+            if not is_of_sqlite:
                 self._server_argument_counts.setdefault(sqltext.fold_case(str(name)), set()).add(argument_count)
         self._indexes: dict[Registration, int] = {}  # the installed registrations, with their positions
         self._installations = 0
@@ -329,23 +329,15 @@ class ClientFunctions:
         connection, name, callee = self._connection, registration.name, registration.callee
         if registration.kind is Kind.AUTHORIZER:
             return  # the server's authorizer calls it
-        if callee in self._server_callees or (callee.kind == "function" and _is_built_in(callee.name)):
+        if callee in self._server_callees or (callee.kind == "function" and is_built_in(callee.name)):
             self._replaced.add(callee)
         if registration.kind is Kind.COLLATION:
             connection.create_collation(name, partial(self._compare, registration))
             return
-        # As in sqlite3, a schema may use the function. It can harm only the client that runs it.
-        flags = apsw.SQLITE_INNOCUOUS | (apsw.SQLITE_DETERMINISTIC if registration.is_deterministic else 0)
-        aggregate: Any = partial(self._new_aggregate, registration)
         for argument_count in self._argument_counts(registration):
-            if registration.kind is Kind.SCALAR:
-                connection.create_scalar_function(
-                    name, partial(self._scalar, registration), argument_count, flags=flags
-                )
-            elif registration.kind is Kind.AGGREGATE:
-                connection.create_aggregate_function(name, aggregate, argument_count, flags=flags)
-            else:
-                connection.create_window_function(name, aggregate, argument_count, flags=flags)
+            define_function(
+                connection, registration, argument_count, partial(self._call_function, registration), self._new_instance
+            )
         if registration.argument_count in {-1, bounded_functions.ARGUMENT_COUNTS.get(callee.name)}:
             self._authorizer.limits.functions.installed |= {callee.name}  # or it would displace the client's
 
@@ -364,11 +356,13 @@ class ClientFunctions:
             self._call_error = self._call_error or error
             raise
 
-    def _scalar(self, registration: Registration, *arguments: Any) -> Any:
-        if self._is_server_statement(registration):
+    def _call_function(
+        self, registration: Registration, method: Method, instance: int, arguments: Sequence[Any]
+    ) -> Any:
+        if method is Method.CALL and self._is_server_statement(registration):
             call = f"{sqltext.quote_identifier(registration.name)}({', '.join('?' * len(arguments))})"
             return _evaluate(call, arguments)
-        return self._call(registration, Method.CALL, 0, arguments)
+        return self._call(registration, method, instance, arguments)
 
     def _compare(self, registration: Registration, *texts: str) -> int:
         if self._is_server_statement(registration):
@@ -383,16 +377,39 @@ class ClientFunctions:
                 return (order > 0) - (order < 0) if isinstance(order, int) else 0
         return 0
 
-    def _new_aggregate(self, registration: Registration) -> tuple[Any, ...]:
+    def _new_instance(self) -> int:
+        return next(self._instances)
+
+
+def define_function(
+    connection: apsw.Connection,
+    registration: Registration,
+    argument_count: int,
+    call: Callable[[Method, int, Sequence[Any]], Any],
+    new_instance: Callable[[], int],
+) -> None:
+    """Define a scalar, aggregate or window function that passes its method, instance and arguments to ``call``."""
+
+    def callback(method: Method) -> Callable[..., Any]:
+        return lambda instance, *arguments: call(method, instance, arguments)
+
+    def new_aggregate() -> Any:
         """Return the context and the callbacks of a new aggregate, in the order that apsw expects."""
-
-        def callback(method: Method) -> Callable[..., Any]:
-            return lambda instance, *arguments: self._call(registration, method, instance, arguments)
-
         methods = [Method.STEP, Method.FINALIZE]
         if registration.kind is Kind.WINDOW:
             methods += [Method.VALUE, Method.INVERSE]
-        return next(self._instances), *map(callback, methods)
+        return new_instance(), *map(callback, methods)
+
+    # As in sqlite3, a schema may use the function. It can harm only the client that runs it.
+    flags = apsw.SQLITE_INNOCUOUS | (apsw.SQLITE_DETERMINISTIC if registration.is_deterministic else 0)
+    if registration.kind is Kind.SCALAR:
+        connection.create_scalar_function(
+            registration.name, partial(callback(Method.CALL), 0), argument_count, flags=flags
+        )
+    elif registration.kind is Kind.AGGREGATE:
+        connection.create_aggregate_function(registration.name, new_aggregate, argument_count, flags=flags)
+    else:
+        connection.create_window_function(registration.name, new_aggregate, argument_count, flags=flags)
 
 
 def guarded(connection: object) -> AbstractContextManager[None]:
@@ -422,7 +439,7 @@ def _require_valid(registration: Registration) -> None:
 
 
 @lru_cache(MAX_FUNCTIONS)
-def _is_built_in(name: str) -> bool:
+def is_built_in(name: str) -> bool:
     """Return whether SQLite has a function of this name, even an internal one that it does not list.
 
     An internal function shows itself only by an error about the number of its arguments.

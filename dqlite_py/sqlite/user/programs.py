@@ -15,8 +15,10 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from dqlite_py import sqltext
+from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE
 from dqlite_py.sqlite.writers import is_private
+from dqlite_py.sqltext.callees import BUILT_IN_COLLATIONS
 
 MAX_NAME_BYTES: Final = 255  # SQLite's limit for a function
 MAX_INSTRUCTIONS: Final = 10_000  # listing these takes about 15 ms
@@ -156,13 +158,14 @@ class ProgramReader:
                 )
 
     def collations(self) -> frozenset[str]:
-        """Return the collations that a statement may use without failing to compile. The authorizer must be disabled.
+        """Return the collations that a statement may use without failing to compile.
 
-        These are the connection's own, and those of the schema, because SQLite silently plans without
+        These are the server's own, and those of the schema, because SQLite silently plans without
         an index whose collation is missing.
         """
         if self._collations is None:
-            names = {sqltext.fold_case(str(name)) for _, name in self._connection.execute("PRAGMA collation_list")}
+            names = {callee.name for callee in BUILT_IN_COLLATIONS} | {"binary"}
+            names.update(*(extension.sql_names for extension in extensions_of(self._connection).installed))
             for definitions in self._definitions.values():
                 for words in map(lower_case_words, definitions):
                     names.update(name for word, name in pairwise(words) if word == "collate")

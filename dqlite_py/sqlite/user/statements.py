@@ -281,7 +281,7 @@ class StatementRunner:
         return result
 
     def _written_tables(self, *, needs_program: bool) -> TableSet:
-        tables = self._authorizer.final_table_access(self._connection, needs_program=needs_program).written_tables
+        tables = self.table_access(needs_program=needs_program).written_tables
         self._wrote_only_ordinary_tables = tables is not None and self._wrote_only_ordinary_tables is not False
         return tables
 
@@ -502,9 +502,9 @@ class StatementRunner:
             pass  # SQLite accepts the statement; only its parameters or its text are wrong
         return True
 
-    def table_access(self) -> TableAccess:
+    def table_access(self, *, needs_program: bool = True) -> TableAccess:
         """Return the tables that the current or last statement uses, once it has started."""
-        return self._authorizer.final_table_access(self._connection)
+        return self._authorizer.final_table_access(self._connection, needs_program=needs_program)
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> None:
         """Overwrite part of an existing blob. Raises like ``run``.
@@ -787,7 +787,8 @@ DEFAULT_CONNECTION_STATE: Final = ConnectionState()
 class DirectQueryResult(NamedTuple):
     """The complete result of a query that ran on the caller's thread (``run_direct_query``).
 
-    ``columns`` has the format of PEP 249's ``cursor.description``.
+    ``columns`` has the format of PEP 249's ``cursor.description``. Only an inline query
+    determines its ``read_tables``.
     """
 
     columns: tuple[tuple[str, str | None, None, None, None, None, None], ...]
@@ -870,13 +871,13 @@ def _run_direct_query(
             authorizer.require_unaffected_by(registered)
         cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG)
         if inline is None:
-            rows = _fetch(cursor, _CHUNK_ROWS, MAX_DIRECT_RESULT_BYTES)
+            rows = fetch_direct_result(cursor)
         else:
             chunk_rows = INLINE_FETCH_VALUES // len(tracer.columns or " ")
-            rows = _fetch(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
+            rows = fetch_direct_result(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
         if authorizer.call_count != tracer.authorizer_calls:
             tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
-        touched = authorizer.final_table_access(connection)
+        touched = authorizer.final_table_access(connection, needs_program=inline is not None)
         # Without a transaction, the query may have run on a newer schema than its verdict is for.
         is_verdict_stale = registered is not None and touched.callable_for != touched.compiled_for
         if rows is None or touched.uses_other_version_index or is_verdict_stale:
@@ -891,39 +892,21 @@ def _run_direct_query(
         return None
     finally:
         authorizer.enabled = False
-    return DirectQueryResult(tracer.columns or (), rows, authorizer.table_access.read_tables)
+    return DirectQueryResult(tracer.columns or (), rows, touched.read_tables if touched.has_program else None)
 
 
-def rerun_query_to_get_error(
-    connection: object, sql: str, parameters: Parameters, state: ConnectionState
-) -> StatementError | None:
-    """Return the error of a query that failed on the fast path, by running the query again.
-
-    The fast path, ``run_direct_query``, returns None instead of an error. This function returns
-    None if the query now succeeds.
-    """
-    runner = StatementRunner(connection, is_late=bool, max_result_bytes=0, state=state)
-
-    # The same limit as ``run_direct_query``.
-    def check_size(_columns: object, rows: Iterable[Row]) -> None:
-        if _fetch(iter(rows), _CHUNK_ROWS, MAX_DIRECT_RESULT_BYTES) is None:
-            raise runner.result_too_large_error()
-
-    try:
-        runner.run(sql, [parameters], check_size)
-    except StatementError as error:
-        return error
-    return None
-
-
-def _fetch(cursor: Iterator[Row], chunk_rows: int, max_bytes: int) -> list[Row] | None:
+def fetch_direct_result(
+    cursor: Iterator[Row], chunk_rows: int = _CHUNK_ROWS, max_bytes: int | None = None
+) -> list[Row] | None:
     """Fetch all rows of ``cursor``, or return None if they take more than ``max_bytes`` of memory.
 
+    The default is MAX_DIRECT_RESULT_BYTES.
     A result with fewer than ``chunk_rows`` rows is returned without measuring it.
     """
     rows = chunk = list(islice(cursor, chunk_rows))
     if len(rows) < chunk_rows:
         return rows
+    max_bytes = max_bytes or MAX_DIRECT_RESULT_BYTES
     while chunk:
         max_bytes -= sum(map(getsizeof, chain(chunk, chain.from_iterable(chunk))))
         if max_bytes < 0:
