@@ -6,12 +6,12 @@ import io
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
+from sqlite3 import SQLITE_READONLY
 from typing import Any, Self, overload
 
 from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
-from dqlite_py.session.session_state import SQLITE_READONLY
 from dqlite_py.session.statements import MAX_REQUEST_BYTES
 from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier

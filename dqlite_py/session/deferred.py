@@ -11,6 +11,7 @@ rule serves both the upgrade and the replacement of a lost snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_INTERRUPT
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2
@@ -33,7 +34,6 @@ from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import quote_identifier
 
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
-_SQLITE_INTERRUPT: Final = 9
 _MAX_SNAPSHOTS_PER_READ: Final = 5
 
 
@@ -187,7 +187,7 @@ class DeferredTransaction:
                 reply = await self._query(request, level)
             self._level, response = level, reply.response
             self._streaming = None if reply.is_complete else reply
-            if response.error.code != _SQLITE_INTERRUPT:  # the program has learned nothing from that
+            if response.error.code != SQLITE_INTERRUPT:  # the program has learned nothing from that
                 self.reads.add(reply.first)
                 self._record(request, reply)
                 finished_steps = len(self._history.steps)
@@ -302,7 +302,7 @@ class DeferredTransaction:
             raise exceptions.TransactionLost(
                 "database is locked: another writer has changed data that this transaction read. "
                 "Roll back and retry, or begin the transaction with BEGIN IMMEDIATE",
-                exceptions.SQLITE_BUSY_SNAPSHOT,
+                SQLITE_BUSY_SNAPSHOT,
                 "SQLITE_BUSY_SNAPSHOT",
             )
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import chain, pairwise, zip_longest
 from pathlib import Path
+from sqlite3 import SQLITE_TOOBIG
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -21,7 +22,6 @@ import apsw
 from dqlite_py import sqltext
 from dqlite_py.session.exceptions import DatabaseError, DataError, ProgrammingError
 from dqlite_py.session.session import Session
-from dqlite_py.session.session_state import SQLITE_TOOBIG
 from dqlite_py.session.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier, token_texts
 from dqlite_py.sqltext.lexer import TOKEN

@@ -17,12 +17,9 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.pb.sql_pb2 import Reason
 
 CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
-TOOBIG_CODE_AND_NAME = (18, "SQLITE_TOOBIG")
-BUSY_CODE_AND_NAME = (5, "SQLITE_BUSY")
-SQLITE_BUSY_SNAPSHOT = 517
-INTERRUPT_CODE_AND_NAME = (9, "SQLITE_INTERRUPT")
-# The server has rolled the transaction back: it blocked other writers too long, or lost its leader.
-SQLITE_ABORT_ROLLBACK = 516
+TOOBIG_CODE_AND_NAME = (sqlite3.SQLITE_TOOBIG, "SQLITE_TOOBIG")
+BUSY_CODE_AND_NAME = (sqlite3.SQLITE_BUSY, "SQLITE_BUSY")
+INTERRUPT_CODE_AND_NAME = (sqlite3.SQLITE_INTERRUPT, "SQLITE_INTERRUPT")
 
 
 class Warning(sqlite3.Warning):  # noqa: A001 - PEP 249's name
@@ -153,7 +150,8 @@ def require_encodable(text: str) -> None:
 def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
     kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
-    if error.code in {SQLITE_BUSY_SNAPSHOT, SQLITE_ABORT_ROLLBACK}:
+    # A server rolls back a transaction that blocks other writers too long, or loses its leader.
+    if error.code in {sqlite3.SQLITE_BUSY_SNAPSHOT, sqlite3.SQLITE_ABORT_ROLLBACK}:
         kind = TransactionLost
     converted = kind(error.message, error.code, error.name, error.offset).with_reason(reason_of(error))
     if error.HasField("counters"):
@@ -222,7 +220,7 @@ def outcome_unknown_error(reason: str) -> OutcomeUnknown:
 
 def generic_sqlite_error(message: str) -> OperationalError:
     """Return the exception for SQLite's generic result code, SQLITE_ERROR."""
-    return OperationalError(message, 1, "SQLITE_ERROR")
+    return OperationalError(message, sqlite3.SQLITE_ERROR, "SQLITE_ERROR")
 
 
 def interrupted_error() -> OperationalError:
@@ -234,6 +232,6 @@ def read_conflict_error() -> TransactionLost:
     """Return the exception for a transaction that read data which another writer has changed since."""
     return TransactionLost(
         _aborted_message("another writer has changed data that this transaction read"),
-        SQLITE_BUSY_SNAPSHOT,
+        sqlite3.SQLITE_BUSY_SNAPSHOT,
         "SQLITE_BUSY_SNAPSHOT",
     )

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import copy
 from enum import Enum, auto
+from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_ERROR, SQLITE_TOOBIG
 from typing import Any, Final, NamedTuple, TypeVar
 
 from dqlite_py.pb import sql_pb2
@@ -20,7 +21,7 @@ from dqlite_py.session.functions import ConnectionFunctions
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.queries import QueryRunner
 from dqlite_py.session.rows import ResultSet, to_result_set
-from dqlite_py.session.session_state import SQLITE_ERROR, SQLITE_TOOBIG, SessionState
+from dqlite_py.session.session_state import SessionState
 from dqlite_py.session.settings import Consistency, Settings
 from dqlite_py.session.statements import ParameterValues, encode_statement, require_control
 from dqlite_py.session.states import TRANSITIONS, Event, State
@@ -322,7 +323,7 @@ class Session:
             if self._fit_one_request(analyses):
                 return await self._commit_in_one_request(analyses, statements)
         except exceptions.TransactionLost as error:
-            if error.sqlite_errorcode != exceptions.SQLITE_BUSY_SNAPSHOT:
+            if error.sqlite_errorcode != SQLITE_BUSY_SNAPSHOT:
                 raise
 
         async def run_each() -> list[sql_pb2.Result]:
@@ -402,7 +403,7 @@ class Session:
             if len(chunks) == 1 and not analysis.is_query and self._fit_one_request([analysis]):
                 return (await self._commit_in_one_request([analysis], chunks))[0]
         except exceptions.Error as error:
-            needs_transaction = error.sqlite_errorcode in {SQLITE_TOOBIG, exceptions.SQLITE_BUSY_SNAPSHOT}
+            needs_transaction = error.sqlite_errorcode in {SQLITE_TOOBIG, SQLITE_BUSY_SNAPSHOT}
             if not (needs_transaction or (_may_keep_changes(error) and len(chunks[0].parameters) <= 1)):
                 self.session_state.record_failure(analysis.verb, error)
                 raise

@@ -8,6 +8,7 @@ pragmas therefore survive a failover, and setting one needs no server.
 from __future__ import annotations
 
 import math
+from sqlite3 import SQLITE_READONLY
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import Error, IntegrityError, OperationalError
@@ -20,10 +21,7 @@ QUERY_ONLY = "query_only"
 BUSY_TIMEOUT = "busy_timeout"
 MAX_BUSY_TIMEOUT_MS = (1 << 31) - 1  # as in SQLite
 MAX_LEADER_WAIT_MS = 5000  # a leader lets one attempt wait no longer for another writer
-_STORED_PRAGMAS = frozenset((*CONNECTION_PRAGMAS, QUERY_ONLY, BUSY_TIMEOUT))
-SQLITE_ERROR = 1
-SQLITE_READONLY = 8
-SQLITE_TOOBIG = 18
+STORED_PRAGMAS = frozenset((*CONNECTION_PRAGMAS, QUERY_ONLY, BUSY_TIMEOUT))
 
 
 def last_change_count(result: sql_pb2.Result) -> int:
@@ -71,7 +69,7 @@ class SessionState:
         """Return whether ``run_pragma`` must run a pragma. Only a server knows the default for foreign keys."""
         if pragma.name == "foreign_keys" and pragma.value is None and not self.state.HasField("foreign_keys"):
             return False
-        return pragma.name in _STORED_PRAGMAS and pragma.schema in {None, "main", "temp"}
+        return pragma.name in STORED_PRAGMAS and pragma.schema in {None, "main", "temp"}
 
     def run_pragma(self, pragma: Pragma, *, in_transaction: bool) -> ResultSet:
         """Set or read a pragma that this object ``stores``."""

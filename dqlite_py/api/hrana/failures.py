@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from sqlite3 import SQLITE_BUSY_SNAPSHOT
 from typing import Final
 
 from dqlite_py.session import exceptions
@@ -45,7 +46,7 @@ def from_driver_error(error: exceptions.Error, database: str) -> HranaError:
     message = str(error)
     if isinstance(error, exceptions.OutcomeUnknown):
         return HranaError("OUTCOME_UNKNOWN", message)
-    if isinstance(error, exceptions.TransactionLost) and error.sqlite_errorcode != exceptions.SQLITE_BUSY_SNAPSHOT:
+    if isinstance(error, exceptions.TransactionLost) and error.sqlite_errorcode != SQLITE_BUSY_SNAPSHOT:
         return HranaError("TRANSACTION_LOST", message)
     if exceptions.is_permission_denied(error):
         return HranaError("SQLITE_AUTH", message)
