@@ -52,6 +52,9 @@ class Policy(NamedTuple):
     caches_queries: bool = True  # the cache saves only the work of a network transport
     # If false, an outermost SAVEPOINT is like a plain BEGIN, whose first write can fail with a conflict.
     savepoint_takes_write_lock: bool = True
+    # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
+    # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
+    uses_idempotency_keys: bool = True
     max_buffered_bytes: int | None = None  # of a query on a snapshot; the rest is streamed
     # Charges the result of a statement on the leader to a memory quota. False aborts the transaction.
     try_reserve_result: Callable[[sql_pb2.Result], bool] | None = None
@@ -75,13 +78,18 @@ class Session:
         servers: FailoverClient,
         policy: Policy = DEFAULT_POLICY,
         keys: IdempotencyKeyGenerator | None = None,
+        state: SessionState | None = None,
     ) -> None:
-        """Create a session without contacting a server. ``keys`` may come from a closed one of the same user."""
+        """Create a session without contacting a server.
+
+        ``keys`` may come from a closed one of the same user. ``state`` has the pragmas and counters, if the
+        protocol also runs statements without the session.
+        """
         self.settings, self.servers, self.policy = settings, servers, policy
         self.consistency = Consistency.parse(settings.consistency)
         self.keys = keys = keys or IdempotencyKeyGenerator()
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
-        self.session_state = state = SessionState(settings.foreign_keys, busy_timeout_s)
+        self.session_state = state = state or SessionState(settings.foreign_keys, busy_timeout_s)
         state.is_read_only = settings.mode == "ro"
         self.functions = ConnectionFunctions()
         self.temporary_tables = TemporaryTables(servers, settings.database)
@@ -89,6 +97,8 @@ class Session:
             servers, settings.database, state, self.functions, keys, caches=policy.caches_queries
         )
         self._writer = Writer(servers, settings.database, state, self.temporary_tables, self.queries, keys)
+        self._writer.uses_keys = policy.uses_idempotency_keys
+        self.committed_version = 0  # of the database, after the latest ``commit`` on the leader
         # Only ``_move`` assigns these two.
         self.state = _IDLE
         self._transaction: Transaction | None = None
@@ -542,6 +552,7 @@ class Session:
             self._fail_commit(error)
             raise
         self._move(Event.END, None)
+        self.committed_version = version
         self.session_state.record_own_version_advance(transaction.version, version)
 
     def _fail_commit(self, error: exceptions.Error) -> None:

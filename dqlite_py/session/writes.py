@@ -36,6 +36,7 @@ class Writer:
         queries: QueryRunner,
         keys: IdempotencyKeyGenerator,
     ) -> None:
+        self.uses_keys = True  # see ``Policy.uses_idempotency_keys``
         self._servers, self._database = servers, database
         self._state, self._temporary_tables, self._queries, self._keys = state, temporary_tables, queries, keys
 
@@ -127,6 +128,8 @@ class Writer:
 
     async def _new_key(self) -> str:
         """Return the key for the next write, once no earlier write with an unknown outcome can follow it."""
+        if not self.uses_keys:
+            return ""
         await self._temporary_tables.settle_abandoned_commit()
         if self._keys.abandoned_key:
             await self._fence_abandoned_write()
@@ -143,6 +146,7 @@ class Writer:
             if error.reason_code == sql_pb2.TIMED_OUT:  # the leader did not get the write lock in time
                 raise exceptions.locked_error(time.monotonic() - started_s) from None
             raise
+        transaction.is_replayable = self.uses_keys
         if not begin.pipelined:  # a key must not contain a version that may be rolled back
             self._keys.observe_database_version(transaction.version)
         return transaction
