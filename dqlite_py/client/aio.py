@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
 from typing import Any, Literal, Self, TypeVar
 
+from dqlite_py.client.batches import ITERATING, Batch
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
 from dqlite_py.client.emulation import Sqlite3Emulation
@@ -15,6 +16,36 @@ from dqlite_py.session.session import Session
 from dqlite_py.session.statements import ParameterValues
 
 T = TypeVar("T")
+ParameterSets = Iterable[ParameterValues] | AsyncIterable[ParameterValues]
+
+
+class CallLock:
+    """Runs the calls of one connection one at a time, so that responses match requests.
+
+    ``executemany`` releases the lock while it waits for an asynchronous iterator. If it has begun a
+    transaction of its own, only that iterator may run statements, because others would join it.
+
+    - ``fetching``: the lock alone, which is enough to fetch rows.
+    - ``batches``: the running calls with an asynchronous iterator, each with an event for its end.
+    """
+
+    def __init__(self) -> None:
+        self.fetching = asyncio.Lock()
+        self.batches: dict[Batch, asyncio.Event] = {}
+
+    async def __aenter__(self) -> None:
+        await self.fetching.acquire()
+        while self.batches and (ended := self._foreign_transaction()) is not None:
+            self.fetching.release()
+            await ended.wait()
+            await self.fetching.acquire()
+
+    def _foreign_transaction(self) -> asyncio.Event | None:
+        own = ITERATING.get()
+        return next((end for batch, end in self.batches.items() if batch.owns_transaction and batch not in own), None)
+
+    async def __aexit__(self, *_: object) -> None:
+        self.fetching.release()
 
 
 class AsyncConnection(ConnectionProperties):
@@ -27,7 +58,7 @@ class AsyncConnection(ConnectionProperties):
 
     def __init__(self, session: Session) -> None:
         self.session, self.emulation = session, Sqlite3Emulation(session)
-        self.turn = asyncio.Lock()  # serializes calls, so that responses match requests
+        self.turn = CallLock()
         self.row_factory: RowFactory | None = None
         """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
 
@@ -52,7 +83,7 @@ class AsyncConnection(ConnectionProperties):
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         return await self.cursor().execute(sql, parameters, consistency=consistency)
 
-    async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> AsyncCursor:
+    async def executemany(self, sql: str, parameters: ParameterSets) -> AsyncCursor:
         """Run a write statement once for each item of ``parameters``, and return the new cursor."""
         return await self.cursor().executemany(sql, parameters)
 
@@ -126,10 +157,40 @@ class AsyncCursor(CursorState):
         self._set_result(await self._run(lambda emulation: emulation.execute(sql, parameters, consistency)))
         return self
 
-    async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
-        """Run a write statement once for each item of ``parameters``, all in one transaction."""
-        self._set_result(await self._run(lambda emulation: emulation.execute_many(sql, parameters)))
+    async def executemany(self, sql: str, parameters: ParameterSets) -> Self:
+        """Run a write statement once for each item of ``parameters``, all in one transaction.
+
+        ``parameters`` may be asynchronous, such as another cursor of this connection. See
+        ``Cursor.executemany``.
+        """
+        with self._iterating():
+            if isinstance(parameters, AsyncIterable):
+                self._set_result(await self._execute_many(sql, parameters))
+            else:
+                async with self.connection.turn:
+                    self._set_result(await self._emulation.execute_many(sql, parameters))
         return self
+
+    async def _execute_many(self, sql: str, runs: AsyncIterable[ParameterValues]) -> ResultSet:
+        lock = self.connection.turn
+        async with lock:
+            batch = await self._emulation.start_batch(sql)
+        lock.batches[batch] = asyncio.Event()
+        try:
+            with batch.iterating():
+                try:
+                    async for values in runs:
+                        batch.pending.add(values)
+                except BaseException as error:
+                    if isinstance(error, Exception) or batch.owns_transaction:  # else a cancellation need not wait
+                        async with lock:
+                            await batch.fail(error)
+                    raise
+                async with lock:
+                    return await batch.finish()
+        finally:
+            batch.abandon()
+            lock.batches.pop(batch).set()
 
     async def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
@@ -143,11 +204,18 @@ class AsyncCursor(CursorState):
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
-        return self._convert_rows(await self._require_rows().fetch(self.arraysize if size is None else size))
+        return self._convert_rows(await self._fetch(self.arraysize if size is None else size))
 
     async def fetchall(self) -> list[Any]:
         """Return all remaining rows."""
-        return self._convert_rows(await self._require_rows().fetch())
+        return self._convert_rows(await self._fetch(None))
+
+    async def _fetch(self, count: int | None) -> list[tuple[Any, ...]]:
+        rows = self._require_rows()
+        if not rows.is_streaming:
+            return await rows.fetch(count)
+        async with self.connection.turn.fetching:  # the rows may share a stream with the transaction
+            return await self._require_rows().fetch(count)
 
     async def close(self) -> None:
         """Close the cursor and discard its remaining rows. The cursor cannot be used again."""
@@ -157,10 +225,9 @@ class AsyncCursor(CursorState):
         return self
 
     async def __anext__(self) -> Any:
-        rows = self._require_rows()
-        row = rows.pop_buffered_row()
+        row = self._require_rows().pop_buffered_row()
         if row is None:
-            fetched = await rows.fetch(1)
+            fetched = await self._fetch(1)
             if not fetched:
                 raise StopAsyncIteration
             row = fetched[0]

@@ -105,6 +105,7 @@ class AsyncBlob:
             raise ValueError("data longer than blob length")
         if data:
             async with self._lock:
+                await self._emulation.flush_batches()
                 await self._session.write_blob(self._write_requests(data), begins=not self._emulation.autocommit)
         self._position += len(data)
 
@@ -151,7 +152,7 @@ class AsyncBlob:
         parameters = [UnadaptedValue(value) for value in values]
         async with self._lock:
             rows = await self._emulation.execute(f"{query} {self._query}", parameters)
-        fetched = await rows.fetch()
+            fetched = await rows.fetch()
         if not fetched or fetched[0][0] is None:
             raise generic_sqlite_error(f"no such rowid: {self._target.rowid}")
         return fetched[0]

@@ -14,6 +14,7 @@ from sqlite3 import PARSE_COLNAMES
 from threading import RLock
 from typing import Any, Final, Literal, Never, Self, TypeVar, cast, overload
 
+from dqlite_py.client.batches import ITERATING
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.client.extensions import require_extension
@@ -54,6 +55,7 @@ def _unsupported(name: str, instead: str) -> Callable[..., Never]:
     return refuse
 
 
+_OMITTED: Final[Any] = object()
 _USE_BACKUP_HINT = "copy the database into a sqlite3 connection with backup(), and use that"
 _PER_SERVER_HINT = "SQLite runs on the servers, which control its options"
 
@@ -117,12 +119,17 @@ class ConnectionProperties:
         """The number of rows that this connection has inserted, updated or deleted since it was
         opened.
         """
+        self._flush_batches()
         return int(self.session.session_state.state.total_changes)
 
     @property
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
+        self._flush_batches()
         return self.session.in_transaction
+
+    def _flush_batches(self) -> None:
+        """Run the pending parameter sets, if the caller is the iterator of ``executemany`` and can wait."""
 
     def _require_open(self) -> None:
         if self.session.closed:
@@ -260,17 +267,22 @@ class Connection(ConnectionProperties):
         if self._run is not run_blocking:  # a greenlet runner uses only one thread
             return self._run(work)
         with self._lock:
-            if self._is_waiting:  # re-entered by a signal handler or callback on this thread
+            was_waiting, was_iterating = self._is_waiting, self.emulation.is_iterating
+            if was_waiting and not was_iterating:  # re-entered by a signal handler or callback on this thread
                 work.close()
                 raise exceptions.ProgrammingError(
                     "the connection is busy with another call on this thread: "
                     "use a separate connection in callbacks and signal handlers"
                 )
-            self._is_waiting = True
             try:
+                self._is_waiting, self.emulation.is_iterating = True, False
                 return run_blocking(work)
             finally:
-                self._is_waiting = False
+                self._is_waiting, self.emulation.is_iterating = was_waiting, was_iterating
+
+    def _flush_batches(self) -> None:
+        if ITERATING.get() and self.emulation.is_iterating:
+            self.run(self.emulation.flush_batches())
 
     def run_statement(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Like ``run``, for a statement or a fetch, which the progress handler may interrupt."""
@@ -478,17 +490,28 @@ class Connection(ConnectionProperties):
 
         self.emulation.trace = None if callback is None else trace
 
-    def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
+    def set_progress_handler(
+        self,
+        progress_handler: Callable[[], Any] | None = _OMITTED,
+        n: int = _OMITTED,
+        *,
+        handler: Callable[[], Any] | None = _OMITTED,
+    ) -> None:
         """Call ``progress_handler`` every 50 ms while a statement or a fetch waits for a server.
 
         If the handler returns a true value or raises, the statement is interrupted as by
         ``interrupt``. Unlike in ``sqlite3``, the handler runs on another thread and must not use
         the connection, and ``n`` does not count instructions, except that 1 adds a call before each
         statement. None, or ``n`` below 1, removes the handler. Raises NotSupportedError under
-        SQLAlchemy's asyncio engine.
+        SQLAlchemy's asyncio engine. ``handler`` is another name for ``progress_handler``.
         """
+        if n is _OMITTED or (progress_handler is _OMITTED) == (handler is _OMITTED):
+            raise TypeError("set_progress_handler() takes one handler and n")
         self._require_open()
-        handler = progress_handler if index(n) > 0 else None
+        if index(n) <= 0:
+            handler = None
+        elif handler is _OMITTED:
+            handler = progress_handler
         if handler is not None and self._run is not run_blocking:
             raise exceptions.NotSupportedError(
                 "set_progress_handler() is not supported with asyncio: use asyncio.timeout() to stop a statement"
@@ -623,7 +646,7 @@ class CursorState:
     """The state of a cursor's last statement, shared by ``Cursor`` and ``AsyncCursor``."""
 
     _rows: ResultSet | None = cast(Any, _Uninitialized("Cursor"))
-    _is_converting = False  # a converter is running, and must not use this cursor
+    _is_in_use = False  # a converter or the iterator of executemany() is running, and must not use this cursor
 
     def __init__(self, emulation: Sqlite3Emulation, row_factory: RowFactory | None) -> None:
         self._require_idle()
@@ -648,14 +671,18 @@ class CursorState:
         """
         return self._description
 
+    @property
+    def _has_rows_left(self) -> bool:
+        return self._rows is not None and self._rows.has_rows_left
+
     def _require_idle(self) -> None:
-        if self._is_converting:
+        if self._is_in_use:
             raise exceptions.ProgrammingError("Recursive use of cursors not allowed.")  # sqlite3's text
 
     def _require_rows(self) -> ResultSet:
         if self._rows is None:
             raise exceptions.ProgrammingError("Cannot operate on a closed cursor.")
-        if self._convert_row is not None:
+        if self._is_in_use:
             self._require_idle()
         if self._session.closed:
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
@@ -664,6 +691,16 @@ class CursorState:
     def _reset(self) -> None:
         self._require_rows().close()
         self._description, self.rowcount = None, -1
+
+    @contextmanager
+    def _iterating(self) -> Iterator[None]:
+        """Reset the cursor, and refuse its use by the iterator of ``executemany``."""
+        self._reset()
+        try:
+            self._rows, self._is_in_use = ResultSet(), True
+            yield
+        finally:
+            self._is_in_use = False
 
     def _set_result(self, rows: ResultSet) -> None:
         self._rows = rows
@@ -682,10 +719,10 @@ class CursorState:
     def _convert_rows(self, rows: list[tuple[Any, ...]]) -> list[Any]:
         if self._convert_row is not None:
             try:
-                self._is_converting = True
+                self._is_in_use = True
                 rows = list(map(self._convert_row, rows))
             finally:
-                self._is_converting = False
+                self._is_in_use = False
         factory = self.row_factory
         if factory is sqlite3.Row:  # sqlite3.Row accepts only sqlite3's own cursors
             factory = Row
@@ -727,9 +764,13 @@ class Cursor(CursorState):
         return self
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
-        """Run a write statement once for each item of ``parameters``, all in one transaction."""
-        self._reset()
-        self._set_result(self.connection.run_statement(self._emulation.execute_many(sql, parameters)))
+        """Run a write statement once for each item of ``parameters``, all in one transaction.
+
+        ``parameters`` may be another cursor of this connection, or an iterator that uses the
+        connection. Such an iterator sees the effects of the items that it has yielded.
+        """
+        with self._iterating():
+            self._set_result(self.connection.run_statement(self._emulation.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
+from dqlite_py.client.batches import ITERATING, Batch
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.rows import ResultSet
@@ -13,7 +15,6 @@ from dqlite_py.session.session import AutoBegin, Session
 from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL
 from dqlite_py.session.statements import (
     ParameterValues,
-    encode_chunks,
     encode_statement,
     require_control,
     require_single_statement,
@@ -26,7 +27,10 @@ _ENDING_VERBS: Final = frozenset(("COMMIT", "ROLLBACK"))
 
 
 class Sqlite3Emulation:
-    """Runs the statements of one driver connection on its session, under its ``isolation_level``."""
+    """Runs the statements of one driver connection on its session, under its ``isolation_level``.
+
+    These are the driver's documented rules. ``redirection.rules`` replaces them with the exact ones of ``sqlite3``.
+    """
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -38,6 +42,7 @@ class Sqlite3Emulation:
         self.commits_on_release = True
         # Whether a schema change begins a transaction under IMMEDIATE.
         self.ddl_begins_transaction = False
+        self.is_iterating = False  # execute_many is waiting for its iterator, which may use the connection
         level = session.settings.isolation_level
         self.set_mode(level, autocommit=session.settings.autocommit or level is None)
 
@@ -84,39 +89,85 @@ class Sqlite3Emulation:
 
     async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
-        session, analysis = self.session, analyze(sql)
+        analysis = analyze(sql)
+        if ITERATING.get():
+            await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
+        begin = None if self.autocommit else self._auto_begin(analysis)
+        return await self._execute(analysis, values, consistency, begin)
+
+    async def _execute(
+        self,
+        analysis: Analysis,
+        values: ParameterValues = (),
+        consistency: str | None = None,
+        begin: AutoBegin | None = None,
+    ) -> ResultSet:
+        session, sql = self.session, analysis.sql
         if not analysis.is_single:
             session.require_open()
             require_single_statement(analysis)
-        begin = None if self.autocommit else self._auto_begin(analysis)
         if self.trace is None and not session.functions.is_needed and analysis.verb not in _ENDING_VERBS:
             return await session.execute(sql, values, consistency, begin)
         session.require_open()
         session.functions.require_short(sql)
         if not session.functions.authorize_emulated(analysis):
             return ResultSet()
-        if analysis.verb in _ENDING_VERBS:  # unlike in SQLite, these succeed outside a transaction
-            await (self.commit() if require_control(analysis).verb == "COMMIT" else self.rollback())
+        if analysis.verb in _ENDING_VERBS:
+            await self._end_transaction(analysis)
             return ResultSet()
         if self.trace is None:
             return await self._calling_functions(session.execute(sql, values, consistency, begin))
         return await self._run(analysis, [encode_statement(analysis, values)], consistency, begin)
 
+    async def _end_transaction(self, analysis: Analysis) -> None:
+        """Run a COMMIT or ROLLBACK statement. Unlike in SQLite, it succeeds outside a transaction."""
+        await (self.commit() if require_control(analysis).verb == "COMMIT" else self.rollback())
+
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
-        """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
+        """Run one statement for each parameter set in ``runs``, in few requests."""
+        batch = await self.start_batch(sql)
+        add, iterator = batch.pending.add, iter(runs)
+        try:
+            with batch.iterating():
+                self.is_iterating = True
+                for values in iterator:
+                    self.is_iterating = False  # an adapter must not use the connection
+                    add(values)
+                    self.is_iterating = True
+        except BaseException as error:
+            self.is_iterating = False
+            await batch.fail(error)
+            raise
+        self.is_iterating = False
+        return await batch.finish()
+
+    async def start_batch(self, sql: str) -> Batch:
+        """Check the statement of an ``executemany``, and return the batch that collects its parameter sets."""
+        await self.flush_batches()
         session, analysis = self.session, analyze(sql)
         session.require_usable()
         require_single_statement(analysis)
         if analysis.verb in CONTROL_VERBS or analysis.is_query:
             raise exceptions.ProgrammingError("executemany() can only execute statements that write")
-        session.session_state.require_writable()
         session.functions.require_short(sql)
-        chunks = list(encode_chunks(analysis, runs))
-        if not chunks:
-            return ResultSet(rowcount=0)
-        rows = await self._run(analysis, chunks, None, None if self.autocommit else self._auto_begin(analysis))
-        rows.last_insert_rowid = None
-        return rows
+        return self._new_batch(analysis)
+
+    def _new_batch(self, analysis: Analysis) -> Batch:
+        self.session.session_state.require_writable()
+        begin = None if self.autocommit else self._auto_begin(analysis)
+        is_atomic = begin is None and not self.session.in_transaction
+        return Batch(self.session, analysis, partial(self._run_sets, analysis, begin), is_atomic=is_atomic)
+
+    async def _run_sets(
+        self, analysis: Analysis, begin: AutoBegin | None, chunks: Sequence[sql_pb2.Statement]
+    ) -> ResultSet:
+        return await self._run(analysis, chunks, None, begin) if chunks else ResultSet(rowcount=0)
+
+    async def flush_batches(self, *, controls_transaction: bool = False) -> None:
+        """If the caller is the iterator of an ``executemany`` on this connection, run the sets that it has yielded."""
+        for batch in ITERATING.get():
+            if batch.session is self.session:
+                await batch.flush(controls_transaction=controls_transaction)
 
     async def _run(
         self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement], consistency: str | None, begin: AutoBegin | None
@@ -136,11 +187,15 @@ class Sqlite3Emulation:
         if "\0" in script:
             raise exceptions.NullInScript("the script contains a null character")
         session.functions.require_short(script)
+        await self.flush_batches(controls_transaction=True)
+        await self._calling_functions(self._run_script(script))
+
+    async def _run_script(self, script: str) -> None:
         await self.commit()
         before = self.autocommit
         try:
             self.set_mode(self.isolation_level, autocommit=True)
-            await self._calling_functions(session.guarded(ScriptRunner(session, self.execute, self.trace).run(script)))
+            await self.session.guarded(ScriptRunner(self.session, self.execute, self.trace).run(script))
         finally:
             self.set_mode(self.isolation_level, autocommit=before)
 
@@ -156,12 +211,14 @@ class Sqlite3Emulation:
 
     async def commit(self) -> None:
         """Commit the open transaction, if there is one; see ``Session.commit``."""
+        await self.flush_batches(controls_transaction=True)
         if self.trace is not None and self.session.in_transaction and not self.session.closed:
             self.trace("COMMIT")
         await self.session.commit()
 
     async def rollback(self) -> None:
         """Roll back the open transaction, if there is one."""
+        await self.flush_batches(controls_transaction=True)
         try:
             if self.trace is not None and self.session.in_transaction and not self.session.closed:
                 self.trace("ROLLBACK")

@@ -13,12 +13,6 @@ from dqlite_py.session.function_calls import report_callback_error
 from dqlite_py.sqltext.parameters import UP_TO_VARIABLE, ParameterNumbering
 
 
-def implicit_begin_sql(isolation_level: object) -> str:
-    """Return the statement with which sqlite3 begins a transaction under this ``isolation_level``."""
-    mode = str.upper(isolation_level) if isinstance(isolation_level, str) else ""
-    return f"BEGIN {mode if mode in {'DEFERRED', 'IMMEDIATE', 'EXCLUSIVE'} else ''}"
-
-
 def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, chunk: sql_pb2.Statement | None) -> None:
     """Call ``callback`` once for each run of a statement. As in sqlite3, its exceptions are ignored.
 

@@ -23,7 +23,7 @@ class ResultSet:
     ``description`` is None if the statement returns no columns.
     """
 
-    __slots__ = ("_buffer", "_failure", "_stream", "description", "last_insert_rowid", "rowcount")
+    __slots__ = ("__weakref__", "_buffer", "_failure", "_stream", "description", "last_insert_rowid", "rowcount")
 
     def __init__(
         self,
@@ -52,6 +52,16 @@ class ResultSet:
         self.description = description or None
         self._buffer = deque(rows)
         return self
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a fetch may have to wait for a server."""
+        return self._stream is not None
+
+    @property
+    def has_rows_left(self) -> bool:
+        """Whether rows are buffered or may still arrive."""
+        return bool(self._buffer) or self._stream is not None
 
     async def fetch(self, count: int | None = None) -> list[tuple[Any, ...]]:
         """Return the next ``count`` rows, or all if it is None; fewer if the result ends.

@@ -65,14 +65,26 @@ class ScriptRunner:
         value or sets an option of the connection splits the script: the statements before and after it
         are committed separately.
         """
-        parts = [part for part in map(sqltext.analyze, sqltext.split_statements(script)) if part.verb]
-        self._definitions = " ".join(part.sql for part in parts if part.verb in {"CREATE", "ALTER"}).lower()
-        self._declares_temporary = any(map(creates_temporary_object, parts))
+        parts = self._split(script)
         if any(part.verb in sqltext.CONTROL_VERBS for part in parts):
             await self._in_order(parts)
             return
         for sets_connection, group in groupby(parts, lambda part: part.verb == "PRAGMA" and part.is_query):
             await (self._in_order if sets_connection else self._atomically)(list(group))
+
+    async def run_each(self, script: str) -> None:
+        """Run the statements of a script as SQLite does: outside a transaction, each commits by itself."""
+        await self._in_order(self._split(script))
+
+    def _split(self, script: str) -> list[sqltext.Analysis]:
+        parts = [part for part in map(sqltext.analyze, sqltext.split_statements(script)) if part.verb]
+        self._definitions = " ".join(part.sql for part in parts if part.verb in {"CREATE", "ALTER"}).lower()
+        self._declares_temporary = any(map(creates_temporary_object, parts))
+        return parts
+
+    async def may_share_commit(self) -> bool:
+        """Return whether writes that all succeed have the same effect in one commit as in one commit each."""
+        return (await self._allowed_optimizations())[1]
 
     async def _atomically(self, parts: Sequence[sqltext.Analysis]) -> None:
         """Run the statements in one transaction, and in one request if they fit."""
@@ -168,7 +180,7 @@ class ScriptRunner:
         try:
             await self._session.commit_statements(_encode(texts))
         except Error as error:
-            if not _is_statement_error(error):
+            if not is_statement_error(error):
                 raise
             return False
         return True
@@ -179,7 +191,7 @@ class ScriptRunner:
         try:
             await self._in_batches([f"SAVEPOINT {_SAVEPOINT}", *texts, f"RELEASE {_SAVEPOINT}"])
         except Error as error:
-            if not (_is_statement_error(error) and self._session.has_usable_transaction):
+            if not (is_statement_error(error) and self._session.has_usable_transaction):
                 raise
             self._session.session_state.restore_snapshot(before)
             await self._in_batches([f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}"])
@@ -204,7 +216,7 @@ def _encode(texts: Sequence[str]) -> list[Statement]:
     return [encode_statement(sqltext.analyze(sql)) for sql in texts]
 
 
-def _is_statement_error(error: Error) -> bool:
+def is_statement_error(error: Error) -> bool:
     """Return whether ``error`` is an ordinary SQLite error of a statement.
 
     An interrupt, an aborted transaction and a network failure do not count.

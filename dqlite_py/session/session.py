@@ -394,7 +394,8 @@ class Session:
 
     def _fit_one_request(self, analyses: Sequence[Analysis]) -> bool:
         needs_callbacks = self.functions.apply_to_all_statements and not _sets_change_log(analyses)
-        return not (needs_callbacks or any(map(self._uses_temporary, analyses)))
+        checks_reads = self.queries.tracks_reads and self.queries.reads  # only a transaction does that
+        return not (needs_callbacks or checks_reads or any(map(self._uses_temporary, analyses)))
 
     async def _commit_in_one_request(
         self, analyses: Sequence[Analysis], statements: Sequence[sql_pb2.Statement]

@@ -38,6 +38,7 @@ class SessionState:
     def __init__(self, foreign_keys: bool | None, busy_timeout_s: float) -> None:
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
         self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
+        self.own_commit_version = 0  # the database's version after this connection's latest commit
         self.query_only = False
         self.is_read_only = False  # mode=ro, which no pragma can lift
         self._changed = False  # whether the open transaction's leader has an outdated state
@@ -117,6 +118,7 @@ class SessionState:
         other connections.
         """
         self.state.own_versions += max(0, version - previous_version)
+        self.own_commit_version = max(self.own_commit_version, version)
 
     def record_failure(self, verb: str, error: Error) -> None:
         """Update the counters after a statement has failed. SQLite does not undo its effect on them."""

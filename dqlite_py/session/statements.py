@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2
@@ -47,18 +47,32 @@ def encode_statement(analysis: Analysis, values: ParameterValues = ()) -> sql_pb
     return statement
 
 
-def encode_chunks(analysis: Analysis, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:
-    """Yield copies of the statement, each with as many parameter sets as fit into a request."""
-    chunk, size_bytes, names = encode_statement(analysis), 0, analysis.parameter_keys
-    for run in runs:
-        parameters = chunk.parameters.add()
-        encode_parameters_into(parameters, run, names)
+class ChunkEncoder:
+    """Collects parameter sets in copies of one statement, each with as many sets as fit into a request."""
+
+    def __init__(self, analysis: Analysis) -> None:
+        self._analysis = analysis
+        self._full: list[sql_pb2.Statement] = []
+        self._last, self._size_bytes = encode_statement(analysis), 0
+
+    def add(self, values: ParameterValues) -> None:
+        """Encode one parameter set. If that fails, the earlier sets remain."""
+        sets = self._last.parameters
+        parameters = sets.add()
+        try:
+            encode_parameters_into(parameters, values, self._analysis.parameter_keys)
+        except BaseException:
+            del sets[-1]
+            raise
         own_bytes = parameters.ByteSize() + _PARAMETER_FRAMING_BYTES
-        size_bytes += own_bytes
-        if size_bytes > MAX_REQUEST_BYTES and len(chunk.parameters) > 1:
-            following = sql_pb2.Statement(sql=analysis.sql, parameters=[parameters])
-            del chunk.parameters[-1]
-            yield chunk
-            chunk, size_bytes = following, own_bytes
-    if chunk.parameters:
-        yield chunk
+        self._size_bytes += own_bytes
+        if self._size_bytes > MAX_REQUEST_BYTES and len(sets) > 1:
+            self._full.append(self._last)
+            self._last, self._size_bytes = sql_pb2.Statement(sql=self._analysis.sql, parameters=[parameters]), own_bytes
+            del sets[-1]
+
+    def take(self) -> list[sql_pb2.Statement]:
+        """Remove and return the chunks of all sets that were added so far."""
+        chunks = [*self._full, self._last] if self._last.parameters else []
+        self._full, self._last, self._size_bytes = [], encode_statement(self._analysis), 0
+        return chunks

@@ -80,10 +80,10 @@ class ReadSet:
         for name in names:
             self._add(name, response.version)
 
-    def update(self, other: ReadSet) -> None:
-        """Record the reads of ``other``."""
+    def update(self, other: ReadSet, current_at: int = 0) -> None:
+        """Record the reads of ``other``. Writes up to the version ``current_at`` do not conflict with them."""
         for name, version in other._versions.items():
-            self._add(name, version)
+            self._add(name, max(version, current_at))
 
     def _add(self, name: str, version: int) -> None:
         # A later read can see an older version, on a member that lags.

@@ -364,7 +364,10 @@ def test_many_small_parameter_sets_respect_the_request_limit(
     monkeypatch: pytest.MonkeyPatch, run: tuple[Any, ...]
 ) -> None:
     monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 10_000)
-    pieces = list(statements.encode_chunks(analyze("INSERT INTO t VALUES (?)"), [run] * 6000))
+    encoder = statements.ChunkEncoder(analyze("INSERT INTO t VALUES (?)"))
+    for _ in range(6000):
+        encoder.add(run)
+    pieces = encoder.take()
     assert sum(len(piece.parameters) for piece in pieces) == 6000
     assert max(piece.ByteSize() for piece in pieces) < 10_100
 

@@ -1,0 +1,117 @@
+"""One call of ``executemany``, whose iterator may use the same connection.
+
+Parameter sets are collected and sent together. If the iterator uses the connection, the sets that it
+has yielded run first, so it sees their effects as in ``sqlite3``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from dqlite_py.pb import sql_pb2
+from dqlite_py.session import exceptions
+from dqlite_py.session.rows import ResultSet
+from dqlite_py.session.session import Session
+from dqlite_py.session.statements import ChunkEncoder
+from dqlite_py.sqltext import Analysis
+
+# The batches whose iterators the current thread or task is running, outermost first.
+ITERATING: Final[ContextVar[tuple[Batch, ...]]] = ContextVar("iterating", default=())
+
+
+class Batch:
+    """The parameter sets of one ``executemany`` that have not run yet, and the result of the others.
+
+    ``run`` executes chunks of sets. If ``is_atomic``, no transaction is open, and either all sets are
+    committed or none. ``owns_transaction`` says that the batch has begun a transaction for that purpose.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        analysis: Analysis,
+        run: Callable[[Sequence[sql_pb2.Statement]], Awaitable[ResultSet]],
+        *,
+        is_atomic: bool = False,
+    ) -> None:
+        self.session, self.owns_transaction = session, False
+        self.pending = ChunkEncoder(analysis)
+        self._run, self._is_atomic = run, is_atomic
+        self._results: list[ResultSet] = []
+        self._failure: BaseException | None = None  # the iterator may have caught it
+        self._has_ended = False  # a task that the iterator has started may outlive the batch
+
+    @contextmanager
+    def iterating(self) -> Iterator[None]:
+        """Mark the code in the block, and the tasks that it starts, as the iterator of this batch."""
+        token = ITERATING.set((*ITERATING.get(), self))
+        try:
+            yield
+        finally:
+            ITERATING.reset(token)
+
+    async def flush(self, *, controls_transaction: bool = False) -> None:
+        """Run the pending sets, because the iterator is about to use the connection."""
+        if self._has_ended:
+            return
+        if controls_transaction and self._is_atomic:
+            raise exceptions.ProgrammingError(
+                "the iterator of executemany() cannot begin or end a transaction in autocommit mode, "
+                "because all parameter sets are committed together: execute BEGIN first"
+            )
+        await self._run_pending(is_last=False)
+
+    async def _run_pending(self, *, is_last: bool) -> None:
+        if self._failure is not None:
+            raise self._failure
+        try:
+            chunks = self.pending.take()
+            if self.owns_transaction and not self.session.in_transaction:
+                raise exceptions.transaction_lost_error("a statement in the iterator of executemany() rolled it back")
+            if chunks and self._is_atomic and not (is_last or self.owns_transaction):
+                self.owns_transaction = True
+                await self.session.begin(takes_write_lock=True)
+            if chunks or not self._results:
+                self._results.append(await self._run(chunks))
+        except BaseException as error:
+            self._failure = error
+            raise
+
+    async def finish(self) -> ResultSet:
+        """Run the remaining sets after the iterator has ended, and return the result of all."""
+        try:
+            await self._run_pending(is_last=True)
+            if self.owns_transaction:
+                await self.session.commit()
+        finally:
+            await self._end()
+        rows = [row for result in self._results for row in await result.fetch()]
+        total = ResultSet.from_local_rows(self._results[-1].description or (), rows)
+        total.rowcount = max(-1, sum(result.rowcount for result in self._results))
+        return total
+
+    async def fail(self, error: BaseException) -> None:
+        """End the batch after an error of its iterator or of a parameter.
+
+        As in ``sqlite3``, the earlier sets take effect, unless the batch is atomic or was interrupted.
+        """
+        try:
+            if isinstance(error, Exception) and not self._is_atomic:
+                await self._run_pending(is_last=True)
+        finally:
+            await self._end()
+
+    async def _end(self) -> None:
+        must_roll_back = self.owns_transaction and not self.session.closed
+        self._has_ended, self.owns_transaction, self._failure = True, False, None
+        if must_roll_back:
+            await self.session.rollback()
+
+    def abandon(self) -> None:
+        """End the batch without waiting. A transaction that it still owns is then lost."""
+        if self.owns_transaction:
+            self.session.abort()
+        self._has_ended, self.owns_transaction = True, False
