@@ -19,7 +19,6 @@ from dqlite_py.sqltext import quote_identifier
 _LocalConnection: Any = _sqlite3.Connection
 _LocalCursor: Any = _sqlite3.Cursor
 _FACTORY_POSITION: Final = 4  # among the arguments after the database
-_ISOLATION_LEVELS: Final = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 
 
 class _ProxyType(type):
@@ -76,17 +75,6 @@ def _forward(proxy: type, methods: str, attributes: str) -> None:
                 setattr(proxy, name, define(name))
 
 
-def _driver_isolation_level(level: object) -> str | None:
-    """Translate sqlite3's ``isolation_level``, under which only a write begins a transaction."""
-    if level is None:
-        return None
-    if not isinstance(level, str):
-        raise TypeError("isolation_level must be str or None")  # sqlite3's texts
-    if str.upper(level) not in _ISOLATION_LEVELS:
-        raise ValueError("isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE'")
-    return "DEFERRED"
-
-
 class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
     """A ``sqlite3.Connection`` that uses the driver if its file is redirected.
 
@@ -95,6 +83,7 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
     """
 
     _dqlite: Any = None
+    _dqlite_has_autocommit = False  # the argument was given, which makes it an attribute in Python 3.11 too
 
     def __init__(self, database: Any, *arguments: Any, **keywords: Any) -> None:
         if _remote(self) is not None:  # initialized again
@@ -105,17 +94,23 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             return
         from dqlite_py.client.connection import Connection as DriverConnection
         from dqlite_py.client.connection import named_arguments
+        from dqlite_py.redirection import rules
 
         settings = named_arguments(arguments, keywords)
-        level = settings.get("isolation_level", "")
-        settings["isolation_level"] = _driver_isolation_level(level)
+        level = rules.parse_isolation_level(settings.pop("isolation_level", ""))
+        mode = rules.parse_autocommit(settings.get("autocommit", rules.LEGACY))
         if redirected.is_read_only:
             settings["mode"] = "ro"
             files.require_no_data(redirected.path)
         else:
             files.create_placeholder(redirected.path)
-        self._dqlite = DriverConnection(redirected.url, **settings)
-        self._dqlite_remember_level(level)
+        self._dqlite = remote = DriverConnection(redirected.url, **settings)
+        if mode == rules.LEGACY and remote.session.settings.autocommit:  # a setting in the URL
+            level = None
+        remote.emulation = rules.Sqlite3Rules(remote.session, redirected.path, level)
+        self._dqlite_has_autocommit = "autocommit" in settings
+        if self._dqlite_has_autocommit:
+            self.autocommit = mode
         self._dqlite_scratch = _sqlite3.connect(":memory:", check_same_thread=False)  # see Cursor
 
     @property
@@ -123,15 +118,47 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
         """The value that the program has set, or None in autocommit mode."""
         if _remote(self) is None:
             return _LocalConnection.isolation_level.__get__(self)
-        return self._dqlite_isolation_level
+        return self._dqlite.emulation.level
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if _remote(self) is None:
             _LocalConnection.isolation_level.__set__(self, level)
         else:
-            self._dqlite.isolation_level = _driver_isolation_level(level)
-            self._dqlite_remember_level(level)
+            from dqlite_py.redirection.rules import parse_isolation_level
+
+            self._dqlite.run(self._dqlite.emulation.assign_isolation_level(parse_isolation_level(level)))
+
+    def _dqlite_set_autocommit(self, value: Any) -> None:
+        from dqlite_py.redirection.rules import parse_autocommit
+
+        self._dqlite.run(self._dqlite.emulation.assign_autocommit(parse_autocommit(value)))
+
+    if hasattr(_LocalConnection, "autocommit"):
+
+        @property
+        def autocommit(self) -> Any:
+            """True, False or ``sqlite3.LEGACY_TRANSACTION_CONTROL``."""
+            if _remote(self) is None:
+                return _LocalConnection.autocommit.__get__(self)
+            self._dqlite.session.require_open()
+            return self._dqlite.emulation.mode
+
+        @autocommit.setter
+        def autocommit(self, value: Any) -> None:
+            if _remote(self) is None:
+                _LocalConnection.autocommit.__set__(self, value)
+            else:
+                self._dqlite_set_autocommit(value)
+
+    else:  # Python 3.11, where programs test whether the attribute exists
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if name == "autocommit" and self._dqlite_has_autocommit:
+                Connection._dqlite_set_autocommit(self, value)
+            elif name == "autocommit" and type(self) is Connection:
+                raise AttributeError("'sqlite3.Connection' object has no attribute 'autocommit'")
+            super().__setattr__(name, value)
 
     def set_trace_callback(self, trace_callback: Callable[[str], Any] | None) -> None:
         """Call ``trace_callback`` with each statement and the values of its parameters."""
@@ -139,12 +166,6 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             _LocalConnection.set_trace_callback(self, trace_callback)
         else:
             self._dqlite.set_trace_callback(trace_callback, expanded=True)
-
-    def _dqlite_remember_level(self, level: str | None) -> None:
-        from dqlite_py.client.tracing import implicit_begin_sql
-
-        self._dqlite_isolation_level = None if level is None else str.upper(level)
-        self._dqlite.emulation.begin_sql = implicit_begin_sql(level)
 
     def cursor(self, factory: Any = _LocalCursor) -> Any:
         """Return a cursor that ``factory`` creates."""
@@ -221,6 +242,13 @@ class Cursor(_LocalCursor, metaclass=_ProxyType):  # type: ignore[misc]
         columns = self._dqlite.description
         return columns and tuple((column[0], None, None, None, None, None, None) for column in columns)
 
+    @property
+    def rowcount(self) -> Any:
+        """The number of changed rows. As in ``sqlite3``, it is 0 until the rows of RETURNING are fetched."""
+        if _remote(self) is None:
+            return _LocalCursor.rowcount.__get__(self)
+        return min(self._dqlite.rowcount, 0) if self._dqlite._has_rows_left else self._dqlite.rowcount  # noqa: SLF001
+
     def _dqlite_rows(self, rows: list[Any]) -> list[Any]:
         factory, columns = self.row_factory, self._dqlite.description
         if factory is None or not rows:
@@ -262,9 +290,9 @@ _forward(
     "__enter__ __exit__ blobopen commit create_aggregate create_collation create_function create_window_function "
     "deserialize enable_load_extension getconfig getlimit interrupt iterdump load_extension rollback serialize "
     "set_authorizer set_progress_handler setconfig setlimit",
-    "autocommit in_transaction text_factory total_changes",
+    "in_transaction text_factory total_changes",
 )
-_forward(Cursor, "close execute executemany executescript", "lastrowid rowcount")
+_forward(Cursor, "close execute executemany executescript", "lastrowid")
 # The base class provides the exception classes only once it is initialized.
 for _name, _value in vars(_sqlite3).items():
     if isinstance(_value, type) and issubclass(_value, Exception):

@@ -97,8 +97,8 @@ def outcome(test: unittest.TestCase) -> str:
 
 def main(mode: str, directory: str, address: str) -> None:
     databases, outcomes = Databases(address), {}
-    for lazily_imported in ("dump", "grpc_transport", "sockets"):  # they need the real sqlite3
-        import_module(f"dqlite_py.client.{lazily_imported}")
+    for lazily_imported in ("session.dump", "client.grpc_transport", "client.sockets"):  # they need the real sqlite3
+        import_module(f"dqlite_py.{lazily_imported}")
     sys.modules["sqlite3"] = replacement_module(mode, databases)
     package = ModuleType("test.test_sqlite3")
     package.__path__ = [directory]
