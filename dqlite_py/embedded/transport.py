@@ -1,13 +1,13 @@
 """The SQL driver's transport to a member in the same process.
 
-It calls the member's request handlers directly, without a network connection.
+It hands the calls of ``api.transport`` over to the member's thread.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial
@@ -16,7 +16,8 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py.api.error_codes import grpc_error_of
-from dqlite_py.api.routes import CallContext, Route, as_message_list
+from dqlite_py.api.routes import CallContext, Route
+from dqlite_py.api.transport import RouteCall, RouteTransport, cancelled_failure
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
 from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
@@ -25,16 +26,12 @@ from dqlite_py.session.transport import (
     READ_METHODS,
     CallFailed,
     CallInterrupted,
-    CallMetadata,
-    CallStream,
     RpcMethod,
     raise_if_signal_handler_timeout,
 )
 
 T = TypeVar("T")
 OWNER_CALL: Final = CallContext(caller=EMBEDDING_PROGRAM_CALLER)
-MAX_QUEUED_RESPONSES: Final = 2
-MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 
 
 class InProcessStream:
@@ -47,30 +44,27 @@ class InProcessStream:
 
     handler_call: PendingCall[None] | None = None
 
-    def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
+    def __init__(self, call: RouteCall, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
+        self._call = call
         self._wait = wait
-        self._requests: asyncio.Queue[Message] = asyncio.Queue(MAX_QUEUED_REQUESTS)
-        self._responses: asyncio.Queue[Any] = asyncio.Queue(MAX_QUEUED_RESPONSES)
         self._has_ended = self._is_cancelled = False
 
     async def send(self, message: Message) -> None:
         """Queue one more request for the handler."""
-        await self._await_or_cancel(self._requests.put(message))
+        await self._await_or_cancel(self._call.send(message))
 
     async def receive(self) -> Any:
         """Return the next response, or None after the last one. Raises CallFailed."""
         if self._has_ended and not self._is_cancelled:
             return None
-        response = await self._await_or_cancel(self._responses.get())
-        self._has_ended = response is None or isinstance(response, CallFailed)
-        if isinstance(response, CallFailed):
-            raise response
+        response = await self._await_or_cancel(self._call.receive())
+        self._has_ended = response is None
         return response
 
     async def _await_or_cancel(self, work: Coroutine[Any, Any, Any]) -> Any:
         if self._is_cancelled:
             work.close()
-            raise CallFailed("CANCELLED", "the request was cancelled")
+            raise cancelled_failure()
         try:
             return await self._wait(work)
         except BaseException:
@@ -86,39 +80,15 @@ class InProcessStream:
     def __del__(self) -> None:
         self.cancel()
 
-    def serve(self, route: Route, request: Message | None) -> Coroutine[Any, Any, None]:
-        """Return the coroutine that runs the route's handler on the member's event loop.
 
-        ``request`` is the call's only request, or None if the client streams its requests.
-        """
-        return _serve(route, request or _iterate(self._requests), self._responses)
-
-
-async def _iterate(requests: asyncio.Queue[Message]) -> AsyncIterator[Message]:
-    while True:
-        yield await requests.get()
-
-
-async def _serve(route: Route, requests: Any, responses: asyncio.Queue[Any]) -> None:
-    async def send(sent: Any) -> None:
-        for message in as_message_list(sent):
-            await responses.put(message)
-
-    end: CallFailed | None = None
+async def _run_as_owner(route: Route, *arguments: Any) -> Any:
     try:
-        await route.handler(requests, send, OWNER_CALL)
-    except Exception as error:  # reported to the caller as CallFailed
-        end = _failure(error)
-    await responses.put(end)
+        return await route.handler(*arguments, OWNER_CALL)
+    except Exception as error:
+        raise grpc_error_of(error) from error
 
 
-def _failure(error: Exception) -> CallFailed:
-    failure = CallFailed.from_status(grpc_error_of(error))
-    failure.__cause__ = error
-    return failure
-
-
-class InProcessTransport:
+class InProcessTransport(RouteTransport):
     """A blocking transport that calls the request handlers of an embedded member."""
 
     def __init__(self, member: MemberThread) -> None:
@@ -126,42 +96,17 @@ class InProcessTransport:
         self._reading: PendingCall[Any] | None = None  # the latest wait of a query
         self._interrupted: PendingCall[Any] | None = None
 
-    async def call_unary(
-        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
-    ) -> Any:
-        """Run a unary call, and block until its response is available."""
-        del metadata  # in-process calls need no authentication
-        handler = self._member.routes[method.path].handler
+    async def _run_unary(self, method: RpcMethod, request: Message, timeout_s: float | None) -> Any:
+        work = _run_as_owner(self._member.routes[method.path], request)
+        return await self._wait(work, timeout_s, reads=method in READ_METHODS)
 
-        async def answered() -> Any:
-            try:
-                return await handler(request, OWNER_CALL)
-            except Exception as error:
-                raise _failure(error) from error
-
-        return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
-
-    async def try_fast_path_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
-        """Return None, which tells the caller to use ``call_unary`` instead.
-
-        The network transport uses this method as a fast path for requests that are already encoded.
-        The in-process transport has no such path.
-        """
-
-    async def open_bidi_stream(
-        self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
-    ) -> CallStream:
-        """Open a bidirectional stream and send its first requests."""
-        del metadata
-        stream = self._begin(method, None)
-        for request in requests:
-            await stream.send(request)
+    def _start(self, method: RpcMethod, request: Message | None) -> InProcessStream:
+        call = RouteCall()
+        stream = InProcessStream(call, partial(self._wait, reads=method in READ_METHODS))
+        stream.handler_call = self._submit(
+            call.serve(partial(_run_as_owner, self._member.routes[method.path]), request)
+        )
         return stream
-
-    async def open_server_stream(self, method: RpcMethod, request: Message, metadata: CallMetadata) -> CallStream:
-        """Open a call with one request and a stream of responses."""
-        del metadata
-        return self._begin(method, request)
 
     def interrupt(self) -> None:
         """Interrupt the running query. Thread-safe."""
@@ -172,14 +117,6 @@ class InProcessTransport:
     async def sleep(self, seconds: float) -> None:
         """Block the calling thread for ``seconds``."""
         time.sleep(seconds)  # noqa: ASYNC251 - the caller's thread has no event loop of ours
-
-    async def close(self) -> None:
-        """Do nothing, because this transport has no connection to close."""
-
-    def _begin(self, method: RpcMethod, request: Message | None) -> InProcessStream:
-        stream = InProcessStream(partial(self._wait, reads=method in READ_METHODS))
-        stream.handler_call = self._submit(stream.serve(self._member.routes[method.path], request))
-        return stream
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
         try:

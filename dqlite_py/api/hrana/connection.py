@@ -9,7 +9,7 @@ from typing import Final
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import Sql, Statement
-from dqlite_py.api.hrana.transport import RouteTransport
+from dqlite_py.api.hrana.transport import HranaTransport
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import admin, exceptions, statements
@@ -56,7 +56,7 @@ class HranaConnection:
     """
 
     def __init__(
-        self, database: str, transport: RouteTransport, keys: IdempotencyKeyGenerator, memory: ResultMemory
+        self, database: str, transport: HranaTransport, keys: IdempotencyKeyGenerator, memory: ResultMemory
     ) -> None:
         # As in libSQL, foreign keys are on: most clients cannot set a pragma for each of their streams.
         settings = Settings(database=database, foreign_keys=True, timeout_s=TIMEOUT_S)

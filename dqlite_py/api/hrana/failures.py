@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-from sqlite3 import SQLITE_BUSY_SNAPSHOT
 from typing import Final
 
 from dqlite_py.session import exceptions
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 
 MAX_MESSAGE_CHARS: Final = 2000
 _SQLITE_PREFIX: Final = "SQLITE_"

@@ -23,7 +23,7 @@ from dqlite_py.api.hrana.paths import FORWARD_CALL, PATH_PATTERN
 from dqlite_py.api.hrana.pipeline import Output, SendChunk, run_cursor, run_pipeline
 from dqlite_py.api.hrana.requests import Body, decode_body
 from dqlite_py.api.hrana.streams import Stream, StreamRegistry
-from dqlite_py.api.hrana.transport import RouteTransport
+from dqlite_py.api.hrana.transport import HranaTransport
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import STALL_TIMEOUT_S, CallContext, Route, RunAsCaller
 from dqlite_py.api.sql_http.error_messages import refusal_message
@@ -80,7 +80,7 @@ class HranaHandler:
         self._authenticator, self._as_caller, self._replica = authenticator, as_caller, replica
         self._max_body_bytes = max_body_bytes
         self._tasks = TaskOwner(partial(dispatcher.failed, "/hrana/"))
-        self._streams = StreamRegistry(replica.member_id, partial(RouteTransport, routes, dispatcher, self._tasks))
+        self._streams = StreamRegistry(replica.member_id, partial(HranaTransport, routes, dispatcher, self._tasks))
         self._request_quota = FairQuota(MAX_REQUESTS_BYTES)
         self._new_result_memory = partial(ResultMemory, FairQuota(MAX_UNSENT_RESULTS_BYTES), threading.Lock())
         self._executor = BoundedExecutor(1, for_tenants=True)

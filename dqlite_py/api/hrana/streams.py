@@ -14,7 +14,7 @@ from typing import Final
 from dqlite_py.api.hrana.batons import SECRET_BYTES, Baton, invalid_baton_error, pack_connection, restore_connection
 from dqlite_py.api.hrana.connection import HranaConnection
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.api.hrana.transport import RouteTransport
+from dqlite_py.api.hrana.transport import HranaTransport
 from dqlite_py.loop.tenants import FairQuota, Tenant
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.sql.admission import ResultMemory
@@ -54,7 +54,7 @@ class Stream:
 class StreamRegistry:
     """Opens, resumes and expires streams, within quotas that tenants share fairly. Event loop only."""
 
-    def __init__(self, member_id: int, new_transport: Callable[[], RouteTransport]) -> None:
+    def __init__(self, member_id: int, new_transport: Callable[[], HranaTransport]) -> None:
         self.member_id = member_id
         self._new_transport = new_transport
         self._streams: dict[bytes, Stream] = {}
