@@ -257,7 +257,7 @@ class Session:
         if analysis.pragma is not None and self.session_state.stores(analysis.pragma):
             return self.session_state.run_pragma(analysis.pragma, in_transaction=self.in_transaction)
         if not analysis.is_query:
-            self.session_state.require_writable()
+            self.session_state.require_writable(analysis.verb)
         elif self.state is _READING or (self.state is _IDLE and begin is None):
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             if (rows := await self.guarded(self._query(analysis, chunks[0], level))) is not None:

@@ -105,9 +105,12 @@ class SessionState:
         values = {name: getattr(self.state, name) for name in CONNECTION_PRAGMAS} | {QUERY_ONLY: self.query_only}
         return values if self.state.HasField("foreign_keys") else values | {"foreign_keys": None}
 
-    def require_writable(self) -> None:
-        """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``."""
+    def require_writable(self, verb: str = "") -> None:
+        """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``. ``verb`` is the statement's."""
         if self.query_only or self.is_read_only:
+            if verb in DML_VERBS:  # SQLite refuses it only when it runs
+                self.state.changes = 0
+                self._update_counters()
             text = "attempt to write a readonly database"
             raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")
 

@@ -10,8 +10,8 @@ MUTANTS: Final = (
     Mutant(
         name="rollback-commits",
         within="HttpScriptRunner._until_transaction_ends",
-        old='control.verb != "ROLLBACK"',
-        new="True",
+        old="self._run_control(step.sql, len(self._buffered) + 1)",
+        new='self._run_control("COMMIT" if step.control.verb == "ROLLBACK" else step.sql, len(self._buffered) + 1)',
         slip="every statement that ends a transaction is treated alike",
         breaks="ROLLBACK undoes the writes of its transaction",
         chosen_from="code",

@@ -10,8 +10,9 @@ from typing import Final
 
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse
-from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, InProcessRpcCaller
+from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.backup.database_file import SupervisedConnection, vacuum_into
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb

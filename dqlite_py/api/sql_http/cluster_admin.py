@@ -10,7 +10,7 @@ from dqlite_py.api.sql_http.cluster_info import list_nodes
 from dqlite_py.api.sql_http.error_messages import failure_reason
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import is_outcome_unknown
-from dqlite_py.api.sql_http.statements import InProcessRpcCaller
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dqlite_py.api.error_codes import Code
-from dqlite_py.api.sql_http.statements import InProcessRpcCaller
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc

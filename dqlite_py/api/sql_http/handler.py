@@ -37,11 +37,11 @@ from dqlite_py.api.sql_http.statements import (
     READ_PATH,
     SQL_GRPC_PREFIX,
     HttpStatementRunner,
-    InProcessRpcCaller,
     execute_single_write,
     replay_first_call,
 )
 from dqlite_py.api.sql_http.temp_files import TempFileDirectory
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import DqliteError
@@ -51,6 +51,7 @@ from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import require_read_permission
+from dqlite_py.sqltext import analyze
 from dqlite_py.system.audit import AuditOutcome
 
 # The default for a dump; its URL can override it.
@@ -175,7 +176,7 @@ class SqlHttpHandler:
     # --- statements -----------------------------------------------------------------------------
     async def _execute(self, context: _RequestContext) -> None:
         strings, is_script = await self._read_body(context)
-        if context.options.allows_fast_path and len(strings) == 1 and not is_script:
+        if context.options.allows_fast_path and len(strings) == 1 and not (is_script or analyze(strings[0].sql).pragma):
             run = await execute_single_write(context.run, context.options, context.response, strings)
             if run is None:
                 return
@@ -294,7 +295,7 @@ class SqlHttpHandler:
 def _parse_body(body: bytes, options: UrlOptions) -> _Body:
     # An empty array is how rqlite's clients wait for their queued writes.
     strings = parse_statements(body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait"))
-    return _Body(strings, script_parser.needs_script_runner(strings))
+    return _Body(strings, script_parser.needs_script_runner(strings, is_atomic=options.is_enabled("transaction")))
 
 
 def _decompress(body: bytes, max_bytes: int) -> bytes:
@@ -321,11 +322,11 @@ class _RequestContext(NamedTuple):
     executor: BoundedExecutor
     call: CallContext
 
-    def statements(self, results: ResultsWriter) -> HttpStatementRunner:
+    def statements(self, results: ResultsWriter, *, stores_pragmas: bool = True) -> HttpStatementRunner:
         """Return an object that runs this request's SQL statements and writes their results to
         ``results``.
         """
-        return HttpStatementRunner(self.run, self.options, results, self.executor)
+        return HttpStatementRunner(self.run, self.options, results, self.executor, stores_pragmas=stores_pragmas)
 
     async def send_json(self, value: Any) -> None:
         """Send one JSON value as the whole response."""
@@ -355,7 +356,11 @@ async def _respond_to_statements(
     context: _RequestContext, run: SingleStatementRunner, strings: Sequence[pb.Statement]
 ) -> None:
     """Respond to a request in which each SQL string is a single statement."""
-    await _respond(context, len(strings), lambda results: run(context.statements(results), strings))
+    # A client that only sets foreign_keys expects that to last. The server's refusal names the URL option.
+    stores = not all(script_parser.sets_foreign_keys(string.sql) for string in strings)
+    await _respond(
+        context, len(strings), lambda results: run(context.statements(results, stores_pragmas=stores), strings)
+    )
 
 
 async def _respond_to_script(
@@ -385,9 +390,8 @@ async def _respond_to_read_script(context: _RequestContext, strings: Sequence[pb
     string.
     """
     steps: list[script_parser.ScriptStep] = await context.executor.run(list, script_parser.split_into_steps(strings))
-    await _respond(
-        context, len(strings), lambda results: scripts.run_read_only_script(context.statements(results), results, steps)
-    )
+    run = partial(scripts.run_read_only_script, steps=steps, is_atomic=context.options.is_enabled("transaction"))
+    await _respond(context, len(strings), lambda results: run(context.statements(results), results))
 
 
 async def _confirm_leader(context: _RequestContext) -> None:

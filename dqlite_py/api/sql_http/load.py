@@ -12,31 +12,26 @@ import sys
 import time
 import zlib
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import IO, Final
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http import bidi_call
 from dqlite_py.api.sql_http.backup import copy_database_to_temp_file
+from dqlite_py.api.sql_http.connection import StatusCall, check_control, new_offline_session
 from dqlite_py.api.sql_http.error_messages import outcome_unknown_message
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import ResultsWriter, is_outcome_unknown
-from dqlite_py.api.sql_http.script_parser import (
-    ScriptStep,
-    TransactionNesting,
-    sets_foreign_keys,
-    statement_error,
-)
+from dqlite_py.api.sql_http.script_parser import ScriptStep, sets_foreign_keys, statement_error
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner
 from dqlite_py.api.sql_http.statements import (
     EXECUTE_PATH,
     READ_PATH,
     SQL_GRPC_PREFIX,
-    InProcessRpcCaller,
     create_database,
     reraise_unless_can_create_database,
 )
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.backup.database_file import MAX_DUMP_STATEMENT_BYTES, apply_dump, writable_schema_pragma
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.web import WebRequest
@@ -204,7 +199,7 @@ class DatabaseLoader:
 
     async def _replace(self, upload: UploadedBody, expected_version: int | None) -> None:
         begin = pb.RestoreRequest.Begin(database=self._options.database, expected_version=expected_version)
-        async with bidi_call.open_bidi_call(self._run, SQL_GRPC_PREFIX + "Restore") as stream:
+        async with aclosing(StatusCall(self._run, SQL_GRPC_PREFIX + "Restore")) as stream:
             _require_accepted(await stream.exchange(pb.RestoreRequest(begin=begin)))
             while data := await self._scratch.run(upload.read):
                 _require_accepted(await stream.exchange(pb.RestoreRequest(data=data)))
@@ -295,15 +290,16 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
 
     The dump's own transactions become savepoints.
     """
-    nesting, is_empty = TransactionNesting(), True
+    session, is_empty = new_offline_session(), True
     for sql in upload.iter_dump_statements() if itemized else inserts.merge_inserts(upload.iter_dump_statements()):
         is_empty = False
-        control, was_open = sqltext.analyze(sql).control, nesting.is_open
+        control, was_open = sqltext.analyze(sql).control, session.in_transaction
         if control is None:
+            # This setting has no effect in a transaction, and gets no result.
             if not sets_foreign_keys(sql):
                 yield ScriptStep(sql, ends_string=itemized)
             continue
-        if (error := nesting.apply(control)) is not None:
+        if (error := check_control(session, sql)) is not None:
             yield ScriptStep(sql, ends_string=True, error=error)
             return
         if not was_open:
@@ -312,11 +308,11 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
             yield ScriptStep(f"ROLLBACK TO {_SAVEPOINT}", ends_string=False)
         elif control.verb not in {"BEGIN", "COMMIT"}:
             yield ScriptStep(sql, ends_string=False)
-        if not nesting.is_open:
+        if not session.in_transaction:
             yield ScriptStep(f"RELEASE {_SAVEPOINT}", ends_string=False)
     if is_empty:
         raise GrpcError(Code.INVALID_ARGUMENT, EMPTY_BODY_MESSAGE)
-    if nesting.is_open:
+    if session.in_transaction:
         yield ScriptStep("", ends_string=True, error=statement_error(NO_COMMIT_MESSAGE))
     elif not itemized:
         yield ScriptStep("", ends_string=True)

@@ -1,4 +1,4 @@
-"""Splitting of a request's SQL strings into single statements, and tracking of their transactions.
+"""Splitting of a request's SQL strings into single statements.
 
 A client sends an array of strings and gets one result for each. A string may hold several
 statements, called steps here. The string's result is that of its last step, or its first error.
@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session.session_state import STORED_PRAGMAS
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
-from dqlite_py.sqlite.user.statements import SQLITE_ERROR
+from dqlite_py.sqlite.user.statements import SQLITE_ERROR, SQLITE_RANGE
 from dqlite_py.sqltext import CONTROL_VERBS, TransactionControl, analyze
 
-SQLITE_RANGE: Final = 25
 NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
 
 
@@ -50,19 +50,18 @@ def sets_foreign_keys(sql: str) -> bool:
     return pragma is not None and pragma.name == "foreign_keys" and pragma.value is not None
 
 
-def needs_script_runner(strings: Iterable[pb.Statement]) -> bool:
+def needs_script_runner(strings: Sequence[pb.Statement], *, is_atomic: bool = False) -> bool:
     """Return whether a request must run as a script, rather than as independent single statements.
 
-    That is the case if one of its SQL strings holds transaction control or several statements. It
-    is also the case if PRAGMA foreign_keys is followed by a statement to which the setting must
-    apply.
+    That is the case if one of its SQL strings holds transaction control or several statements. If the
+    request ``is_atomic``, it is also the case if a pragma may change the connection between statements.
     """
-    has_setting = False
     for string in strings:
         sql = string.sql
-        if sets_foreign_keys(sql):
-            has_setting = True
-        elif has_setting or analyze(sql).first_word in {*CONTROL_VERBS, "END"}:
+        analysis = analyze(sql)
+        if analysis.first_word == "END" or analysis.first_word in CONTROL_VERBS:
+            return True
+        if is_atomic and len(strings) > 1 and analysis.pragma is not None and analysis.pragma.name in STORED_PRAGMAS:
             return True
         if ";" in sql and (end := sqltext.statement_end(sql)) and not sqltext.is_empty(sql[end:]):
             return True
@@ -115,45 +114,3 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
     for number, (sql, count) in enumerate(zip(parts, counts, strict=True), 1):
         parameters = [pb.Parameters(positional=islice(remaining, count))] if count else []
         yield _step(sql, parameters, is_last=number == len(parts))
-
-
-class TransactionNesting:
-    """Tracks the open transaction and the savepoints of one script, by SQLite's rules."""
-
-    def __init__(self) -> None:
-        self._began = False  # with BEGIN, not with a savepoint
-        self._savepoints: list[str] = []
-        self._oldest: dict[str, int] = {}  # the depth of a name; ``_has`` detects a stale entry
-
-    @property
-    def is_open(self) -> bool:
-        """Whether a transaction is open."""
-        return self._began or bool(self._savepoints)
-
-    def apply(self, control: TransactionControl) -> pb.StatementError | None:
-        """Update the tracked transaction state for a statement such as BEGIN, COMMIT or SAVEPOINT.
-
-        Returns None if the statement is valid. Otherwise returns the error that SQLite would
-        report, for example for a COMMIT outside a transaction.
-        """
-        verb = control.verb
-        if verb == "BEGIN":
-            if self.is_open:
-                return statement_error(NESTED_BEGIN_MESSAGE)
-            self._began = True
-        elif verb in {"COMMIT", "ROLLBACK"}:
-            if not self.is_open:
-                return statement_error(f"cannot {verb.lower()} - no transaction is active")
-            self._began, self._savepoints = False, []
-        elif self._has(control.savepoint_key):
-            control.update_savepoints(self._savepoints)
-        elif verb == "SAVEPOINT":
-            self._oldest[control.savepoint_key] = len(self._savepoints)
-            control.update_savepoints(self._savepoints)
-        else:
-            return statement_error(f"no such savepoint: {control.savepoint}")
-        return None
-
-    def _has(self, key: str) -> bool:
-        depth = self._oldest.get(key, 0)
-        return self._savepoints[depth : depth + 1] == [key]

@@ -1,8 +1,8 @@
 """Execution of scripts: HTTP requests that contain transaction control, or several statements in
 one SQL string.
 
-Statements outside a transaction run as in any other request. Each transaction runs in one streaming
-Transact call. Its results are buffered until it has ended, so that the response never reports
+Statements outside a transaction run as in any other request. Each transaction runs on the
+request's session. Its results are buffered until it has ended, so that the response never reports
 success for a write that was lost.
 """
 
@@ -12,41 +12,37 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import compress, islice, takewhile
 from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http import bidi_call, script_parser
+from dqlite_py.api.sql_http import script_parser
+from dqlite_py.api.sql_http.connection import RequestConnection, check_control, new_offline_session
 from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import ResultsWriter
-from dqlite_py.api.sql_http.script_parser import ScriptStep, TransactionNesting
+from dqlite_py.api.sql_http.script_parser import ScriptStep
 from dqlite_py.api.sql_http.statements import (
-    READ_ONLY_KEYWORDS,
-    SQL_GRPC_PREFIX,
+    STATEMENTS_PER_TIME_SLICE,
     HttpStatementRunner,
-    InProcessRpcCaller,
     create_database,
     reraise_unless_can_create_database,
     try_request_on_empty_database,
 )
-from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.api.transport import InProcessRpcCaller
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.user.statements import (
-    SQLITE_ABORT_ROLLBACK,
-    SQLITE_BUSY,
-    SQLITE_INTERRUPT,
-    SQLITE_TOOBIG,
-)
+from dqlite_py.session.session_state import SessionState
+from dqlite_py.session.states import State
+from dqlite_py.sqlite.user.statements import SQLITE_ABORT, SQLITE_TOOBIG
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
+_Outcome = pb.QueryResponse | pb.Result | pb.StatementError
 
 MAX_BATCH_STEPS: Final = 1000
 MAX_BATCH_CHARACTERS: Final = 256 << 10
 MAX_BUFFERED_RESULT_BYTES: Final = 32 << 20  # per transaction
-SQLITE_CONSTRAINT: Final = 19
-SQLITE_ABORT: Final = 4
 LEFT_OPEN_MESSAGE: Final = (
     "the transaction was still open at the end of the request and was rolled back: send BEGIN and "
     "COMMIT in one request, or put `transaction` in its URL"
@@ -56,7 +52,9 @@ URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transact
 RESULTS_TOO_LARGE_MESSAGE: Final = (
     f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: select fewer rows"
 )
-DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
+LATE_PRAGMA_MESSAGE: Final = (
+    "this query may depend on a pragma that the read-only script has changed: move that pragma to the start"
+)
 
 
 class StepQueue:
@@ -86,17 +84,6 @@ class StepQueue:
         invalid.
         """
         return takewhile(lambda step: step.control is None and step.error is None, self.parsed)
-
-    def peek_until_foreign_keys_pragma(self) -> Iterator[ScriptStep]:
-        """Yield the ordinary SQL statements at the head of the queue, without removing them.
-
-        Stops before the first statement that sets PRAGMA foreign_keys, is transaction control, or
-        is already known to be invalid.
-        """
-        return takewhile(
-            lambda step: not script_parser.sets_foreign_keys(step.sql),
-            self.peek_until_transaction_control(),
-        )
 
     def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
         """Remove the given statements from the head of the queue, and return them as protobuf
@@ -157,13 +144,12 @@ class HttpScriptRunner:
         self._results = results
         self._executor = executor
         self._statements = HttpStatementRunner(run, options, results, executor)
+        self._connection = self._statements.connection
         self._steps = StepQueue(source, executor)
         self._buffered: list[_BufferedResult] = []
         self._buffered_bytes = 0
         self._batch_steps = MAX_BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
-        # The rest of db_timeout, for transactions.
-        self._remaining_s = options.db_timeout_ms / 1000 or None
         self._started_s = time.perf_counter()  # when the latest call started
 
     # --- without `transaction` in the URL ---------------------------------------------------
@@ -173,38 +159,32 @@ class HttpScriptRunner:
         """
         while (step := await self._steps.peek()) is not None:
             self._started_s = time.perf_counter()
-            nesting, error = TransactionNesting(), step.error
-            if step.control is not None:
-                error = nesting.apply(step.control)
-            if error is not None:
+            if step.error is None and script_parser.begins_transaction(step.sql):
+                await self._explicit_transaction(step.sql)
+            elif step.error is not None or step.control is not None:
+                error = step.error or await self._connection.run_control(step.sql)
+                assert error is not None, "no transaction is open that the statement could end"
                 await self._steps.skip_rest_of_sql_string()
                 await self._results.add_error(error, self._timing())
                 # The statements after a failed BEGIN were not meant to be committed on their own.
                 if script_parser.begins_transaction(step.sql):
                     await self._fail_the_rest()
-            elif nesting.is_open:
-                await self._explicit_transaction()
-            elif script_parser.sets_foreign_keys(step.sql):
-                pragma = sqltext.analyze(step.sql).pragma
-                self._statements.connection.foreign_keys = pragma is not None and pragma.is_on
-                self._buffer_result(pb.Result())
-                await self._flush_buffered()
             elif step.ends_string:
-                singles = takewhile(lambda step: step.ends_string, self._steps.peek_until_foreign_keys_pragma())
+                singles = takewhile(lambda step: step.ends_string, self._steps.peek_until_transaction_control())
                 await run_singles(self._statements, self._steps.pop_statements(singles))
             else:
-                leading = takewhile(lambda step: not step.ends_string, self._steps.peek_until_foreign_keys_pragma())
+                leading = takewhile(lambda step: not step.ends_string, self._steps.peek_until_transaction_control())
                 error = await self._statements.write_without_results(self._steps.pop_statements(leading))
                 if error is not None:
                     await self._steps.skip_rest_of_sql_string()
                     await self._results.add_error(error, self._timing())
 
-    async def _explicit_transaction(self) -> None:
+    async def _explicit_transaction(self, begin: str) -> None:
         """Run the script's next transaction, from its BEGIN or SAVEPOINT to its end, and add the
         results to the response.
         """
         try:
-            await self._in_transaction(self._until_transaction_ends)
+            await self._in_transaction(begin, self._until_transaction_ends)
         except _Aborted as aborted:
             self._fail_buffered(ROLLED_BACK_MESSAGE.format(aborted.error.message))
             await self._flush_buffered()
@@ -220,31 +200,24 @@ class HttpScriptRunner:
             await self._steps.skip_rest_of_sql_string()
             await self._results.add_error(not_run)
 
-    async def _until_transaction_ends(self, stream: bidi_call.InProcessBidiCall) -> None:
-        nesting = TransactionNesting()
-        while (step := await self._steps.peek()) is not None:
-            control, error = step.control, step.error
-            if control is not None:
-                error = nesting.apply(control)
-            if control is None and error is None:
-                error, is_open = await self._execute(stream, self._steps.peek_until_transaction_control())
-                if error is not None and not is_open:  # by OR ROLLBACK or RAISE(ROLLBACK)
-                    self._void_buffered()
-                    await self._buffer_error(error)
-                    return
-            elif control is not None and error is None:
-                if not nesting.is_open:
-                    if control.verb != "ROLLBACK":
-                        await self._commit(stream, len(self._buffered) + 1)
-                    self._buffer_result(pb.Result())
-                    return
-                if control.verb == "BEGIN":
-                    self._buffer_result(pb.Result())
-                elif (failure := (await self._execute(stream, [step]))[0]) is not None:
-                    raise _Aborted(failure)  # the savepoints are no longer those in ``nesting``
+    async def _until_transaction_ends(self) -> None:
+        session = self._connection.session
+        self._buffer_result(pb.Result())  # of the statement that has begun the transaction
+        while session.in_transaction and (step := await self._steps.peek()) is not None:
+            if (error := step.error) is not None:
+                pass
+            elif step.control is None:
+                error = await self._execute()
+            elif (error := await self._run_control(step.sql, len(self._buffered) + 1)) is None:
+                self._buffer_result(pb.Result())
             if error is not None:
+                if session.state is State.IDLE:  # by OR ROLLBACK or RAISE(ROLLBACK)
+                    self._void_buffered()
+                elif not session.has_usable_transaction:
+                    raise _Aborted(error)
                 await self._buffer_error(error)
-        self._fail_buffered(LEFT_OPEN_MESSAGE)
+        if session.in_transaction:
+            self._fail_buffered(LEFT_OPEN_MESSAGE)
 
     # --- with `transaction` in the URL ------------------------------------------------------
     async def run_atomically(self, *, error_alone: bool = False) -> None:
@@ -254,7 +227,7 @@ class HttpScriptRunner:
         script must not begin or end transactions itself; ``adapt_to_transaction_option`` ensures that.
         """
         try:
-            await self._in_transaction(self._run_until_error)
+            await self._in_transaction("BEGIN", self._run_until_error)
         except _Aborted as aborted:
             self._void_buffered()
             if error_alone:
@@ -264,32 +237,29 @@ class HttpScriptRunner:
             self._buffered.append(_BufferedResult(aborted.error, self._timing()))
         await self._flush_buffered()
 
-    async def _run_until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
+    async def _run_until_error(self) -> None:
         while (step := await self._steps.peek()) is not None:
-            error = step.error or (await self._execute(stream, self._steps.peek_until_transaction_control()))[0]
-            if error is not None:
-                raise _Aborted(error)
-        await self._commit(stream, len(self._buffered))
+            _require_success(step.error or await self._execute())
+        _require_success(await self._run_control("COMMIT", len(self._buffered)))
 
-    # --- one Transact call ------------------------------------------------------------------
-    async def _in_transaction(self, body: Callable[[bidi_call.InProcessBidiCall], Awaitable[None]]) -> None:
-        """Run ``body`` in a transaction, which is rolled back unless ``body`` commits it."""
-        begin = pb.TransactRequest.Begin(
-            database=self._options.database, connection=self._statements.connection, packs_rows=True
-        )
-        for may_create in (True, False):
-            async with bidi_call.open_bidi_call(self._run, SQL_GRPC_PREFIX + "Transact") as stream:
-                try:
-                    response = await stream.exchange(pb.TransactRequest(begin=begin))
-                except GrpcError as refused:
-                    if not may_create:
-                        raise
-                    reraise_unless_can_create_database(refused, self._options)
-                else:
-                    _require_success(response)
-                    await body(stream)
-                    return
-            await self._create_database()
+    # --- one transaction --------------------------------------------------------------------
+    async def _in_transaction(self, begin: str, body: Callable[[], Awaitable[None]]) -> None:
+        """Begin a transaction with the statement ``begin`` and run ``body``. Roll back unless that commits."""
+        try:
+            try:
+                error = await self._run_control(begin)
+            except GrpcError as refused:
+                reraise_unless_can_create_database(refused, self._options)
+                await self._create_database()
+                error = await self._run_control(begin)
+            _require_success(error)
+            await body()
+        finally:
+            await self._connection.end_transaction()
+
+    def _run_control(self, sql: str, result_count: int = 1) -> Awaitable[pb.StatementError | None]:
+        self._started_s = time.perf_counter()
+        return self._connection.run_control(sql, result_count)
 
     async def _create_database(self) -> None:
         """Create the database that the request addresses, which does not exist yet.
@@ -303,7 +273,8 @@ class HttpScriptRunner:
             control = sqltext.analyze(step.sql).control
             if control is not None and control.verb == "ROLLBACK TO":
                 break
-            request.statements.append(step.to_statement() if control is None else pb.Statement())
+            is_skipped = control is not None or _is_stored_pragma(self._connection, step)
+            request.statements.append(pb.Statement() if is_skipped else step.to_statement())
         refusal = await self._executor.run(try_request_on_empty_database, request)
         if refusal is not None:
             for _ in range(refusal.error.statement):
@@ -311,61 +282,28 @@ class HttpScriptRunner:
             raise _Aborted(refusal.error)
         await create_database(self._run, self._options.database)
 
-    async def _execute(
-        self, stream: bidi_call.InProcessBidiCall, steps: Iterable[ScriptStep]
-    ) -> tuple[pb.StatementError | None, bool]:
-        """Run the next batch of statements in the open transaction, and buffer the results of those
-        that succeed.
+    async def _execute(self) -> pb.StatementError | None:
+        """Run the next batch of statements in the open transaction, and buffer the results of those that succeed.
 
-        Returns a pair: the error of the statement that failed or None, and whether the transaction
-        is still open. A failed statement stays at the head of the queue. Raises _Aborted if
-        anything but a constraint violation ended the transaction.
+        Returns the error of the statement that failed, which stays at the head of the queue.
         """
-        # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
-        statements = [
-            pb.Statement() if script_parser.sets_foreign_keys(step.sql) else step.to_statement()
-            for step in islice(steps, self._batch_steps)
-        ]
-        batch = pb.TransactRequest.Batch(statements=statements)
-        response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
+        connection, self._started_s = self._connection, time.perf_counter()
+        steps = islice(self._steps.peek_until_transaction_control(), self._batch_steps)
+        remote = takewhile(lambda step: not connection.is_local(sqltext.analyze(step.sql)), steps)
+        statements = [step.to_statement() for step in remote]
+        if not statements:
+            outcome = connection.run_local(sqltext.analyze(self._steps.parsed[0].sql), in_transaction=True)
+            if isinstance(outcome, pb.StatementError):
+                return outcome
+            self._buffer_result(outcome)
+            return None
+        results: list[pb.Result] = []
+        error = await connection.run_batch(statements, results)
         # The steps after an error are sent again, so batches shrink where errors are frequent.
-        is_complete = len(response.results) == len(statements)
-        self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if is_complete else 1
-        for statement, result in zip(statements, response.results, strict=False):
-            self._statements.track_rowid_and_changes(statement, result)
+        self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if len(results) == len(statements) else 1
+        for result in results:
             self._buffer_result(result)
-        if not response.HasField("error"):
-            return None, True
-        if not response.open and response.error.code & 0xFF != SQLITE_CONSTRAINT:
-            _require_success(response)
-        return response.error, response.open
-
-    async def _timed_exchange(
-        self, stream: bidi_call.InProcessBidiCall, request: pb.TransactRequest
-    ) -> pb.TransactResponse:
-        self._started_s = time.perf_counter()
-        try:
-            async with asyncio.timeout(self._remaining_s):
-                response: pb.TransactResponse = await stream.exchange(request)
-        except TimeoutError:
-            raise _Aborted(script_parser.statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)) from None
-        if self._remaining_s is not None:
-            self._remaining_s -= time.perf_counter() - self._started_s
-        return response
-
-    async def _commit(self, stream: bidi_call.InProcessBidiCall, results: int) -> None:
-        """Commit the open transaction.
-
-        ``results`` is the number of entries that this transaction has in the HTTP response's array
-        of results. If the commit times out, each of those entries says that the outcome is unknown.
-        """
-        self._started_s = time.perf_counter()
-        self._results.writes_in_flight = max(1, results)
-        response = await stream.exchange(pb.TransactRequest(commit=pb.TransactRequest.Commit()))
-        self._results.writes_in_flight = 0
-        _require_success(response)
-        self._results.has_written = True
-        self._results.observe_version(response.version)
+        return error
 
     # --- results that are buffered until their transaction ends -----------------------------------
     def _buffer_result(self, result: pb.Result) -> None:
@@ -380,7 +318,7 @@ class HttpScriptRunner:
         if step.ends_string:
             if step.control is not None and step.control.verb == "COMMIT" and self._string_changes:
                 result.rows_affected = self._string_changes  # of "BEGIN; INSERT ...; COMMIT"
-                result.last_insert_rowid = self._statements.connection.last_insert_rowid
+                result.last_insert_rowid = self._connection.state.state.last_insert_rowid
             self._string_changes = 0
             self._buffered_bytes += result.ByteSize()
             if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
@@ -412,26 +350,15 @@ class HttpScriptRunner:
         buffered, self._buffered = self._buffered, []
         self._buffered_bytes = self._string_changes = 0
         for outcome, timing in buffered:
-            if isinstance(outcome, pb.Result):
-                await self._statements.add_write_result(outcome, timing)
-            else:
-                await self._results.add_error(outcome, timing)
+            await self._statements.add_outcome(outcome, timing)
 
     def _timing(self) -> dict[str, float]:
         return self._results.timing_fields(self._started_s)
 
 
-def _require_success(response: pb.TransactResponse) -> None:
-    """Raise if a response reports that the transaction failed.
-
-    The exception is GrpcError (UNAVAILABLE) if sending the request again may succeed, and otherwise
-    _Aborted.
-    """
-    # The same request may succeed if it is sent again.
-    if response.error.code in {SQLITE_ABORT_ROLLBACK, SQLITE_BUSY}:
-        raise GrpcError(Code.UNAVAILABLE, response.error.message)
-    if response.HasField("error"):
-        raise _Aborted(response.error)
+def _require_success(error: pb.StatementError | None) -> None:
+    if error is not None:
+        raise _Aborted(error)
 
 
 def adapt_to_transaction_option(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
@@ -456,37 +383,64 @@ def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
     Transaction control such as BEGIN counts as read-only, unless ``is_atomic`` says that the URL
     option `transaction` already wraps the request in a transaction.
     """
-    return all(
-        not is_atomic if step.control else sqltext.analyze(step.sql).first_word in READ_ONLY_KEYWORDS for step in steps
-    )
+    return all(not is_atomic if step.control else sqltext.analyze(step.sql).is_query for step in steps)
 
 
 async def run_read_only_script(
-    statements: HttpStatementRunner, results: ResultsWriter, steps: Sequence[ScriptStep]
+    statements: HttpStatementRunner, results: ResultsWriter, steps: Sequence[ScriptStep], *, is_atomic: bool
 ) -> None:
-    """Run all queries of a read-only script on one snapshot of the database, and write their
-    results.
+    """Run all queries of a read-only script on one snapshot of the database, and write their results.
 
     BEGIN and COMMIT are only checked for correct nesting, because the snapshot already provides the
-    isolation.
+    isolation. ``is_atomic`` says that the URL has the option `transaction`.
     """
-    started_s, nesting = time.perf_counter(), TransactionNesting()
-    queries = (step.to_statement() for step in steps if step.control is None)
-    responses = iter(await statements.query_on_one_snapshot(queries))
+    started_s, connection, session = time.perf_counter(), statements.connection, new_offline_session()
+    # All queries share one call, which has the pragmas that the script sets at its start.
+    pragmas = _state_after_leading_pragmas(connection, steps, is_atomic=is_atomic)
+    is_query = [not (step.control or step.error or _is_stored_pragma(connection, step)) for step in steps]
+    queries = (step.to_statement() for step in compress(steps, is_query))
+    responses = iter(await statements.query_on_one_snapshot(queries, pragmas))
     failure: pb.StatementError | None = None  # of the current string
-    for number, step in enumerate(steps, 1):
-        response = next(responses) if step.control is None else None
-        if failure is None:
-            failure = step.error if step.control is None else nesting.apply(step.control)
-        if failure is None and response is not None and response.HasField("error"):
-            failure = response.error
-        if failure is None and number == len(steps) and nesting.is_open:
+    for number, step in enumerate(steps):
+        if number % STATEMENTS_PER_TIME_SLICE == 0:
+            await asyncio.sleep(0)
+        analysis = sqltext.analyze(step.sql)
+        outcome: _Outcome = next(responses) if is_query[number] else pb.Result()
+        if failure is not None or step.error is not None:
+            failure = failure or step.error
+        elif step.control is not None:
+            failure = check_control(session, step.sql)
+        elif _is_stored_pragma(connection, step):
+            outcome = connection.run_local(analysis, in_transaction=is_atomic or session.in_transaction)
+        elif analysis.mentions_pragma and connection.state.state != pragmas:
+            failure = script_parser.statement_error(LATE_PRAGMA_MESSAGE)
+        elif isinstance(outcome, pb.QueryResponse) and outcome.HasField("error"):
+            failure = outcome.error
+        if failure is None and number == len(steps) - 1 and session.in_transaction:
             failure = script_parser.statement_error(LEFT_OPEN_MESSAGE, SQLITE_ABORT)
         if not step.ends_string:
             continue
         if failure is not None:
-            response, failure = pb.QueryResponse(error=failure), None
-        if response is None:
-            await results.add_result(results.timing_fields(started_s))
+            outcome, failure = pb.QueryResponse(error=failure), None
+        if isinstance(outcome, pb.QueryResponse):
+            await statements.add_read_result(outcome, started_s)
         else:
-            await statements.add_read_result(response, started_s)
+            await statements.add_outcome(outcome, results.timing_fields(started_s))
+
+
+def _is_stored_pragma(connection: RequestConnection, step: ScriptStep) -> bool:
+    pragma = sqltext.analyze(step.sql).pragma
+    return pragma is not None and connection.state.stores(pragma)
+
+
+def _state_after_leading_pragmas(
+    connection: RequestConnection, steps: Sequence[ScriptStep], *, is_atomic: bool
+) -> pb.Connection:
+    """Return the state that the pragmas at the start of a script will set, without changing the connection."""
+    state = SessionState(None, connection.state.busy_timeout_ms / 1000)
+    state.state.CopyFrom(connection.state.state)
+    for step in steps:
+        if (pragma := sqltext.analyze(step.sql).pragma) is None or not state.stores(pragma):
+            break
+        state.run_pragma(pragma, in_transaction=is_atomic)
+    return state.state

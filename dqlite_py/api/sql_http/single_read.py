@@ -17,6 +17,7 @@ from dqlite_py.api.sql_http.response import JSON_HEADERS
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqltext import analyze
 
 SERVED: Final = object()
 _OPTIONS: Final = FAST_PATH_OPTIONS - {"blob_array", "create", "foreign_keys"} | {"q"}
@@ -47,7 +48,7 @@ async def serve_single_read(
         statements = parse_statements(body)
     else:
         return None
-    if len(statements) != 1 or script_parser.needs_script_runner(statements):
+    if len(statements) != 1 or script_parser.needs_script_runner(statements) or analyze(statements[0].sql).pragma:
         return None
     query = pb.QueryRequest(
         database=options.database,

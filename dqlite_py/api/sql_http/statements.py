@@ -7,36 +7,35 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgpack
 
 from dqlite_py import sqltext
 from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.connection import RequestConnection
 from dqlite_py.api.sql_http.error_messages import LOCKED_MESSAGE, failure_reason
 from dqlite_py.api.sql_http.json_codec import RowsWriter
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
+from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.session import exceptions
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sqlite.user.change_log import change_log_setting
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
-from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_TOOBIG
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_READONLY, SQLITE_TOOBIG
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
 EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"
 READ_PATH: Final = SQL_GRPC_PREFIX + "Read"
-SQLITE_READONLY: Final = 8
 # SQLite errors that may be caused by the size of the whole batch, not by one statement.
 WHOLE_REQUEST_ERROR_CODES: Final = frozenset({SQLITE_FULL, SQLITE_TOOBIG})
-READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 # PRAGMA and VACUUM must run alone, not in a batch.
 UNBATCHABLE_KEYWORDS: Final = frozenset({"PRAGMA", "VACUUM"})
-MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
 DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``try_request_on_empty_database``
@@ -48,18 +47,6 @@ NO_DATABASE_MESSAGE: Final = "no such database: check the name, or POST with the
 CREATE_DENIED_MESSAGE: Final = (
     "no such database: {0}. Only root can create it: run `dqlite-py sql {0} --create` as root"
 )
-
-
-class InProcessRpcCaller(Protocol):
-    """A function that calls one of this server's gRPC methods in process, with the credentials of
-    the HTTP client.
-    """
-
-    async def __call__(self, path: str, *arguments: Any) -> Any:
-        """Call the gRPC method at ``path`` and return its response.
-
-        Raises GrpcError, with the handler's error as its cause.
-        """
 
 
 async def execute_single_write(
@@ -128,25 +115,35 @@ class HttpStatementRunner:
     """
 
     def __init__(
-        self, run: InProcessRpcCaller, options: UrlOptions, results: ResultsWriter, executor: BoundedExecutor
+        self,
+        run: InProcessRpcCaller,
+        options: UrlOptions,
+        results: ResultsWriter,
+        executor: BoundedExecutor,
+        *,
+        stores_pragmas: bool = True,
     ) -> None:
         self._run = run
         self._executor = executor
         self._options = options
         self._results = results
-        # Carries last_insert_rowid() and changes() from each call of this request to the next.
-        self.connection = pb.Connection()
-        self.connection.CopyFrom(options.connection)
+        self._stores_pragmas = stores_pragmas
+        self.connection = RequestConnection(run, options, results)
+        self._state = self.connection.state
 
-    def track_rowid_and_changes(self, statement: pb.Statement, result: pb.Result) -> None:
-        """Record a statement's effect on SQLite's last_insert_rowid(), changes() and
-        total_changes(), so that later statements of the request see it.
-        """
-        connection = self.connection
-        connection.last_insert_rowid = result.last_insert_rowid
-        connection.total_changes += result.total_changes
-        if result.rows_affected or (not result.columns and sqltext.analyze(statement.sql).verb in sqltext.DML_VERBS):
-            connection.changes = result.rows_affected
+    def _run_if_local(self, statement: pb.Statement) -> pb.Result | pb.StatementError | None:
+        """Run a statement if it needs no server, and otherwise return None."""
+        analysis = sqltext.analyze(statement.sql)
+        if not (self._stores_pragmas and self.connection.is_local(analysis)):
+            return None
+        return self.connection.run_local(analysis, in_transaction=False)
+
+    async def add_outcome(self, outcome: pb.Result | pb.StatementError, timing: Mapping[str, float]) -> None:
+        """Add the result or the error of a statement to the response."""
+        if isinstance(outcome, pb.Result):
+            await self._add_write_result(outcome, timing)
+        else:
+            await self._results.add_error(outcome, timing)
 
     # --- writing ----------------------------------------------------------------------------
     async def write_each(self, statements: Sequence[pb.Statement]) -> None:
@@ -159,14 +156,11 @@ class HttpStatementRunner:
         errors. They are also smaller, which limits the work that is repeated if an error fails the
         whole batch.
         """
-        if len(statements) == 1:
-            await self.write_atomically(statements)
-            return
         # With foreign keys on, a later statement could mask a deferred violation, so the leader
         # must check after each statement from the start.
-        at, batch_size, each = 0, len(statements), self.connection.foreign_keys
+        at, batch_size, each = 0, len(statements), self._state.state.foreign_keys
         while at < len(statements):
-            part, started_s = _leading_batch(statements[at : at + batch_size]), time.perf_counter()
+            part, started_s = self._leading_batch(statements[at : at + batch_size]), time.perf_counter()
             response = await self._execute(part, each=each)
             each = True
             if not response.HasField("error"):
@@ -175,7 +169,8 @@ class HttpStatementRunner:
                 continue
             error, failed = response.error, response.error.statement
             if len(part) == 1 or (failed == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
-                await self._results.add_error(error, self._results.timing_fields(started_s))
+                outcome = await self._finish_failed(part[0], error)
+                await self.add_outcome(outcome, self._results.timing_fields(started_s))
                 at, batch_size = at + 1, min(batch_size, SMALL_BATCH_SIZE)
             elif failed >= len(part) or error.code in WHOLE_REQUEST_ERROR_CODES:
                 batch_size = len(part) // 2  # a smaller batch may succeed
@@ -189,18 +184,40 @@ class HttpStatementRunner:
         statement. Returns the first error, or None. As in SQLite, the statements before the error
         stay committed.
         """
-        at, batch_size = 0, 1 if self.connection.foreign_keys else len(leading)
+        at, batch_size = 0, len(leading)
         while at < len(leading):
-            part = _leading_batch(leading[at : at + batch_size])
+            part = self._leading_batch(leading[at : at + (1 if self._state.state.foreign_keys else batch_size)])
             response = await self._execute(part, results=1)
             error = response.error
             if not response.HasField("error"):
                 at += len(part)
             elif len(part) == 1 or (error.statement == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
-                return error
+                if isinstance(outcome := await self._finish_failed(part[0], error), pb.StatementError):
+                    return outcome
+                at += 1
             else:
                 batch_size = min(error.statement or len(part), len(part) // 2)
         return None
+
+    def _leading_batch(self, statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
+        """Return the longest prefix of ``statements`` that can be sent as one batch, and at least the first."""
+        alone = (
+            number
+            for number, statement in enumerate(statements)
+            if self._state.query_only or sqltext.analyze(statement.sql).first_word in UNBATCHABLE_KEYWORDS
+        )
+        return statements[: max(1, next(alone, len(statements)))]
+
+    async def _finish_failed(self, statement: pb.Statement, error: pb.StatementError) -> pb.Result | pb.StatementError:
+        """Give a failed statement the effects that it has in autocommit mode, and return its outcome.
+
+        Execute undoes the rows that SQLite keeps after OR FAIL, so such a statement runs again in a transaction.
+        """
+        failure = exceptions.from_statement_error(error)
+        if isinstance(failure, exceptions.IntegrityError) and error.reason == pb.FAILED_HALFWAY:
+            return await self.connection.run_in_own_transaction(statement)
+        self._state.record_failure(sqltext.analyze(statement.sql).verb, failure)
+        return error
 
     async def write_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run statements in one transaction. If one fails, its error is the last result."""
@@ -223,19 +240,34 @@ class HttpStatementRunner:
         of results. The default is one per statement. If the call times out, each of those entries
         says that the outcome is unknown.
         """
-        request = _request(statements, self._options, self.connection, each=each)
+        if len(statements) == 1 and (local := self._run_if_local(statements[0])) is not None:
+            return (
+                pb.ExecuteResponse(results=[local]) if isinstance(local, pb.Result) else pb.ExecuteResponse(error=local)
+            )
+        state = self._state
+        request = _request(statements, self._options, state.state, each=each)
         self._results.writes_in_flight = results or len(statements)
-        response: pb.ExecuteResponse = await self._call_creating_database(EXECUTE_PATH, request)
+        waited_ms = 0
+        while True:
+            response: pb.ExecuteResponse = await self._call_creating_database(EXECUTE_PATH, request)
+            waited_ms += state.state.busy_timeout_ms  # the share of one attempt
+            if waited_ms >= state.busy_timeout_ms or response.error.code != SQLITE_BUSY:
+                break
         self._results.writes_in_flight = 0
         if not response.HasField("error"):
             self._results.has_written = True
         elif response.error.code == SQLITE_BUSY:  # ends the request, or each later statement would wait too
             raise GrpcError(Code.UNAVAILABLE, LOCKED_MESSAGE)
         self._results.observe_version(response.version)
-        refused = {error.statement for error in response.refused}
+        if response.HasField("previous_version"):
+            state.record_own_version_advance(response.previous_version, response.version)
+        refused = {error.statement: error for error in response.refused}
         for number, result in enumerate(response.results):
-            if number not in refused:
-                self.track_rowid_and_changes(statements[number], result)
+            verb = sqltext.analyze(statements[number].sql).verb
+            if number in refused:
+                state.record_failure(verb, exceptions.from_statement_error(refused[number]))
+            else:
+                state.record_result(verb, result)
         return response
 
     async def _add_write_results(self, response: pb.ExecuteResponse, started_s: float) -> None:
@@ -245,9 +277,9 @@ class HttpStatementRunner:
             if refused and number in refused:
                 await self._results.add_error(refused[number], timing)
             else:
-                await self.add_write_result(result, timing)
+                await self._add_write_result(result, timing)
 
-    async def add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
+    async def _add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
         """Add the result of a statement that ran on the leader to the response."""
         if result.packed_rows:
             writer = await self._results.begin_rows(result.columns)
@@ -268,7 +300,7 @@ class HttpStatementRunner:
     async def run_reads_and_writes_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run a mix of reads and writes in one transaction."""
         # A user without write permission may run these.
-        if all(sqltext.analyze(statement.sql).first_word in READ_ONLY_KEYWORDS for statement in statements):
+        if all(sqltext.analyze(statement.sql).is_query for statement in statements):
             await self.read_atomically(statements)
         else:
             await self.write_atomically(statements)
@@ -279,13 +311,10 @@ class HttpStatementRunner:
         for at, statement in enumerate(statements):
             if at % STATEMENTS_PER_TIME_SLICE == 0:
                 await asyncio.sleep(0)
-            if (
-                sqltext.analyze(statement.sql).first_word in MAYBE_READ_KEYWORDS
-                and change_log_setting(statement.sql) is None
-            ):
+            if sqltext.analyze(statement.sql).is_query:
                 await self.write_each(writes)
                 writes = []
-                if await self.read_one(statement, may_write=True):
+                if await self.read_one(statement, may_write=not self._state.query_only):
                     continue
             writes.append(statement)
         await self.write_each(writes)
@@ -303,6 +332,9 @@ class HttpStatementRunner:
         so that the caller can run it as a write.
         """
         started_s = time.perf_counter()
+        if (local := self._run_if_local(statement)) is not None:
+            await self.add_outcome(local, self._results.timing_fields(started_s))
+            return True
         request = self._query(statement)
         response: pb.QueryResponse = await self._call_creating_database(READ_PATH, request)
         self._results.observe_version(response.version)
@@ -326,7 +358,7 @@ class HttpStatementRunner:
         return await self._add_read_error(error, started_s, may_write=may_write)
 
     async def _add_read_error(self, error: pb.StatementError, started_s: float, *, may_write: bool) -> bool:
-        if error.code & 0xFF == SQLITE_READONLY:
+        if error.code & 0xFF == SQLITE_READONLY and not self._state.query_only:
             if may_write:
                 return False
             error.message = READ_ONLY_ENDPOINT_MESSAGE
@@ -339,14 +371,18 @@ class HttpStatementRunner:
         for response in await self.query_on_one_snapshot(statements):
             await self.add_read_result(response, started_s)
 
-    async def query_on_one_snapshot(self, statements: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
-        """Run queries on one snapshot of the database, and return their responses."""
+    async def query_on_one_snapshot(
+        self, statements: Iterable[pb.Statement], pragmas: pb.Connection | None = None
+    ) -> list[pb.QueryResponse]:
+        """Run queries on one snapshot, and return their responses. ``pragmas`` replaces the connection's state."""
         if self._options.database == KEYSPACE_DATABASE:  # each query sees its own revision
             raise GrpcError(Code.INVALID_ARGUMENT, NO_TRANSACTION_MESSAGE)
         # With `more`, Read waits for slow queries instead of returning early, so all queries go
         # there.
         request = self._query(pb.Statement(sql="SELECT 1"))
         request.more.extend(statements)
+        if pragmas is not None:
+            request.connection.CopyFrom(pragmas)
         first: pb.QueryResponse = await self._call_creating_database(READ_PATH, request)
         self._results.observe_version(first.version)
         return list(first.more)
@@ -367,7 +403,7 @@ class HttpStatementRunner:
             max_staleness_ms=options.max_staleness_ms,
             timeout_ms=options.db_timeout_ms,
             packs_rows=True,
-            connection=self.connection,
+            connection=self._state.state,
         )
 
     async def _add_rows(self, response: pb.QueryResponse, started_s: float) -> None:
@@ -416,19 +452,6 @@ async def create_database(run: InProcessRpcCaller, name: str) -> bool:
             raise GrpcError(refused.code, CREATE_DENIED_MESSAGE.format(name)) from refused.__cause__
         raise
     return True
-
-
-def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
-    """Return the longest prefix of ``statements`` that can be sent as one batch.
-
-    PRAGMA and VACUUM must run alone. The prefix always includes the first statement.
-    """
-    alone = (
-        number
-        for number, statement in enumerate(statements)
-        if sqltext.analyze(statement.sql).first_word in UNBATCHABLE_KEYWORDS
-    )
-    return statements[: max(1, next(alone, len(statements)))]
 
 
 def try_request_on_empty_database(

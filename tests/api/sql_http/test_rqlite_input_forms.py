@@ -7,10 +7,9 @@ import tracemalloc
 
 import pytest
 
+from dqlite_py.api.sql_http.connection import MAX_OFFLINE_SAVEPOINTS, check_control, new_offline_session
 from dqlite_py.api.sql_http.json_codec import parse_statements
-from dqlite_py.api.sql_http.script_parser import TransactionNesting
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.sqltext.transaction_control import TransactionControl
 from tests.api.sql_http.http_client import send_request
 
 
@@ -25,25 +24,14 @@ def test_high_parameter_numbers_take_no_memory() -> None:
         tracemalloc.stop()
 
 
-def test_a_missing_savepoint_is_not_compared_with_each_open_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    comparisons = 0
-
-    class Key(str):
-        __hash__ = str.__hash__
-
-        def __eq__(self, other: object) -> bool:
-            nonlocal comparisons
-            comparisons += 1
-            return super().__eq__(other)
-
-    monkeypatch.setattr(TransactionControl, "savepoint_key", property(lambda control: Key(control.savepoint)))
-    nesting = TransactionNesting()
-    for number in range(1000):
-        assert nesting.apply(TransactionControl("SAVEPOINT", f"s{number}")) is None
-        assert nesting.apply(TransactionControl("RELEASE", "missing")) is not None
-    assert nesting.apply(TransactionControl("RELEASE", "s0")) is None
-    assert nesting.apply(TransactionControl("ROLLBACK TO", "s0")) is not None
-    assert 0 < comparisons < 10_000
+def test_a_missing_savepoint_is_compared_with_a_bounded_number_of_open_ones() -> None:
+    session = new_offline_session()
+    for number in range(MAX_OFFLINE_SAVEPOINTS):
+        assert check_control(session, f"SAVEPOINT s{number}") is None
+    assert check_control(session, "SAVEPOINT another") is not None
+    assert check_control(session, "RELEASE missing") is not None
+    assert check_control(session, "RELEASE s0") is None
+    assert check_control(session, "ROLLBACK TO s0") is not None
 
 
 @pytest.mark.process

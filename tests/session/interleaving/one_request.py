@@ -24,8 +24,6 @@ def _inline(step):
 
 def _is_expressible(step, model):
     """Exclude transaction control that fails, because the interfaces define what follows in their own ways."""
-    if step.kind == "pragma":
-        return "foreign_keys" in step.sql.lower()  # the API refuses the other settings of a connection
     if step.kind == "begin" or step.form == "transaction":
         return not model.in_transaction
     return model.in_transaction or step.kind not in ("commit", "rollback")
