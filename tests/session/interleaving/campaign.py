@@ -1,12 +1,10 @@
 """Runs many programs, shrinks those that show a difference, and reports them by group.
 
-``python -m tests.session.interleaving.campaign SEED:INTERFACE ...`` repeats single programs, and
-prints each difference as a line of JSON.
+``python -m tests.session.interleaving.campaign SEED:INTERFACE ...`` repeats single programs.
 """
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import traceback
@@ -132,9 +130,8 @@ def main(arguments):
     with tempfile.TemporaryDirectory() as directory, Product.started(Path(directory)) as product:
         for argument in arguments:
             seed, interface = argument.split(":")
-            if finding := find_difference(product, program_of(int(seed), interface), Tally()):
-                finding = shrink(product, finding)
-                print(json.dumps({"program": argument, "text": str(finding)}), flush=True)
+            finding = find_difference(product, program_of(int(seed), interface), Tally())
+            print(f"{shrink(product, finding)}\n" if finding else f"{argument}: no difference", flush=True)
 
 
 if __name__ == "__main__":

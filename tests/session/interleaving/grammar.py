@@ -16,6 +16,7 @@ FEATURES = (
     *("temporary", "blobs", "many", "scripts", "savepoints", "pragmas", "keys", "schema", "levels", "leaders"),
     *("copies", "files"),
 )
+FREQUENT_FEATURES = ("leaders", "levels", "functions")  # they change the path of every other feature
 PYTHON_FEATURES = frozenset({"functions", "collations", "replaced"})
 WORDS = ("apple", "Apple", "pear", "plum", "Öl", "öl", "émile", "Émile")
 SEARCH_WORDS = ("apple", "pear", "plum", "loud")
@@ -66,10 +67,10 @@ def literal(value):
 def generate(seed, interface, unsupported=frozenset()):
     """Return the program of a seed, without the features in ``unsupported``."""
     random = Random(seed)
-    features = frozenset(random.sample(FEATURES, random.randint(3, 8))) - unsupported
+    chosen = random.sample(FEATURES, random.randint(3, 7)) + random.sample(FREQUENT_FEATURES, 1)
+    features = frozenset(chosen) - unsupported
     grammar = Grammar(random, features, interface)
-    connections = tuple(grammar.settings() for _ in range(random.choice((2, 2, 3))))
-    return Program(seed, interface, features, connections, tuple(grammar.steps(len(connections))))
+    return Program(seed, interface, features, grammar.connections(), tuple(grammar.steps()))
 
 
 class Grammar:
@@ -77,7 +78,7 @@ class Grammar:
         self._random, self._features, self._interface = random, features, interface
         self._view = self._pick(*VIEW_NAMES)
         self._join = self._pick(*JOINS)
-        self._connection = 0
+        self._connections, self._connection = self._pick(2, 2, 3), 0
         self._in_transaction = set()  # a guess, which only steers the choice of steps
         self._temporary = {}  # the kinds of temporary objects that each connection has created
 
@@ -90,7 +91,10 @@ class Grammar:
     def _step(self, kind, sql="", values=(), form=""):
         return Step(self._connection, kind, sql, tuple(values), form)
 
-    def settings(self):
+    def connections(self):
+        return tuple(self._settings() for _ in range(self._connections))
+
+    def _settings(self):
         functions = []
         if self._features & PYTHON_FEATURES:
             functions += ["twice"]
@@ -109,7 +113,7 @@ class Grammar:
         level = self._pick(None, "DEFERRED", "IMMEDIATE", "SERIALIZABLE", "SERIALIZABLE", "SERIALIZABLE")
         return Settings(level, self._pick("linearizable", "local", "bounded(1)"), tuple(functions))
 
-    def steps(self, connections):
+    def steps(self):
         for sql in self._schema():
             yield self._step("write" if sql.startswith("INSERT") else "ddl", sql)
         yield self._step("commit")
@@ -129,12 +133,12 @@ class Grammar:
         }
         productions |= {production: 3 for feature, production in optional.items() if self._has(feature)}
         productions |= {self._leader: 1.5 * self._has("leaders"), self._copy: 1.0 * self._has("copies")}
-        productions[self._race] = 1.5
+        productions[self._race] = 2
         for _ in range(self._random.randint(25, 45)):
             if self._random.random() < 0.4:
-                self._connection = self._random.randrange(connections)
+                self._connection = self._random.randrange(self._connections)
             yield from self._random.choices(list(productions), list(productions.values()))[0]()
-        for connection in range(connections):
+        for connection in range(self._connections):
             yield Step(connection, "commit")
             yield Step(connection, "rollback")
         for connection, kinds in self._temporary.items():
@@ -323,16 +327,15 @@ class Grammar:
     def _race(self):
         """Let another connection commit in the middle of a transaction, after a leader change if there are any."""
         own, other = self._connection, (self._connection + 1) % 2
-        write = self._view_write if self._has("views", 0.6) else self._write
-        yield Step(other, "commit")
-        yield self._step("commit")
-        if self._random.random() < 0.6:
+        write = self._view_write if self._has("views", 0.7) else self._write
+        yield from (Step(number, "commit") for number in range(self._connections))
+        if self._random.random() < 0.7:
             yield self._step("begin", "BEGIN")
         if self._has("leaders", 0.6):
             first = list(write())
             yield from first
             yield from self._leader()
-            yield from (Step(other, one.kind, one.sql, one.values) for one in self._pick(first, list(write())))
+            yield from (Step(other, one.kind, one.sql, one.values) for one in self._pick(first, first, list(write())))
         else:
             yield from self._read()
             self._connection = other
@@ -341,7 +344,7 @@ class Grammar:
         self._connection = own
         yield from self._pick(self._read, write, write)()
         yield self._step("commit")
-        self._in_transaction -= {own, other}
+        self._in_transaction.clear()
 
     def _savepoint(self):
         name = self._pick("a", "A", '"b"')
@@ -375,7 +378,7 @@ class Grammar:
         )
 
     def _blob(self):
-        yield self._step("blob", values=(self._number(), self._random.randbytes(3)))
+        yield self._step("blob", values=(self._number(), self._random.randbytes(3)), form=self._pick("", "read"))
         if self._has("functions", 0.6):
             yield self._step("write", f"UPDATE item SET name = crc(data) WHERE k = {self._number()}")
 

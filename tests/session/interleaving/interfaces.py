@@ -15,16 +15,16 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property, partial
 
 import apsw
+import grpc
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
 from harness import REPOSITORY
 from harness.embedded import url as free_url
-from harness.etcd_client import EtcdClient
+from harness.etcd_client import CHANNEL_OPTIONS, EtcdClient
 from harness.processes import Cluster, eventually
 from harness.products import TOKEN, Dqlite, Options
-from tests.kit.clients.sql_client import SqlClient
 from tests.session.interleaving.steps import Client, Outcome, ordered, script_text
 
 TIMEOUT_S = 60
@@ -79,7 +79,7 @@ class Product:
         self.endpoints = [*cluster.endpoints, own_url.removeprefix("http://")]
         self._members = [stack.enter_context(closing(EtcdClient(one))) for one in self.endpoints]
         self._ids = [member.status().header.member_id for member in self._members]
-        self._sql = stack.enter_context(closing(SqlClient(self.endpoints[0])))
+        self._channel = stack.enter_context(grpc.insecure_channel(self.endpoints[0], options=CHANNEL_OPTIONS))
 
     @classmethod
     @contextmanager
@@ -92,7 +92,8 @@ class Product:
         return f"dqlite://{','.join(endpoints)}/{database}?create=true&timeout_s={TIMEOUT_S}"
 
     def drop(self, database):
-        self._sql.call("DropDatabase", sql_pb2.DropDatabaseRequest(name=database))
+        call = self._channel.unary_unary(f"/{sql_pb2.DESCRIPTOR.services_by_name['SQL'].full_name}/DropDatabase")
+        call(sql_pb2.DropDatabaseRequest(name=database).SerializeToString(), timeout=TIMEOUT_S)
 
     def leader(self):
         """Return the number of the leader, once all members agree."""

@@ -48,7 +48,9 @@ def _from_rqlite(step, result):
         return Outcome()
     rowcount = result.get("rows_affected", 0) if step.kind == "write" and "columns" not in result else None
     rows = ordered(step, result.get("values", []))
-    return Outcome(0, None, result.get("columns", []), rows, rowcount, result.get("last_insert_id"))
+    return Outcome(
+        columns=result.get("columns", []), rows=rows, rowcount=rowcount, lastrowid=result.get("last_insert_id")
+    )
 
 
 def compare_rqlite_request(run, steps):

@@ -65,12 +65,12 @@ class Outcome:
 
     error: int | str = 0  # SQLite's extended result code, or a name if the error has none
     error_class: str | None = None
+    in_transaction: bool | None = None
     columns: list | None = None
     rows: list | None = None
     rowcount: int | None = None
     lastrowid: int | None = None
     total_changes: int | None = None
-    in_transaction: bool | None = None
     calls: list | None = None
     message: str = ""  # never compared, because the wording depends on the version of SQLite
     is_lost: bool = False
@@ -215,7 +215,7 @@ class Client:
             with connection.blobopen("item", "data", step.values[0]) as blob:
                 blob.write(step.values[1][: len(blob)])
                 blob.seek(0)
-                return Outcome(rows=[(blob.read(),)])
+                return Outcome(rows=[(blob.read(),)] if step.form == "read" else None)
         if step.kind in ("many", "copy"):
             sets = connection.execute(step.values[0]) if step.kind == "copy" else step.values
             sets = (tuple(one) for one in sets) if step.form == "generator" else sets

@@ -5,12 +5,16 @@
 
 from __future__ import annotations
 
+import json
 import os
+import sys
 import time
 from itertools import count
 
 import pytest
 
+from harness import REPOSITORY, released
+from harness.processes import run
 from tests.session.interleaving.campaign import Campaign
 from tests.session.interleaving.comparison import INTERFACES
 from tests.session.interleaving.interfaces import Product
@@ -19,6 +23,8 @@ pytestmark = pytest.mark.process
 
 QUICK_SEEDS = range(21)
 QUICK_SHRINK_RUNS = 20
+MIN_KNOWN_FAULTS = 13
+CONTROL_TIMEOUT_S = 3600
 
 
 @pytest.fixture
@@ -52,3 +58,18 @@ def test_many_interleaved_programs_match_sqlite3(product):
             break
     print(f"seeds {first_seed} to {seed}")
     require_no_difference(campaign)
+
+
+@pytest.mark.long
+def test_the_comparison_finds_the_known_faults_of_a_release():
+    source = released.source(released.THIRD)
+    environment = {**os.environ, **released.environment(released.THIRD), "KIT_STARTS": "whole"}
+    environment["PYTHONPATH"] += f"{os.pathsep}{REPOSITORY}"
+    done = run([sys.executable, "-m", "tests.session.interleaving.control"], CONTROL_TIMEOUT_S, env=environment)
+    assert done.returncode == 0, done.stderr
+    package, *lines = done.stdout.splitlines()
+    assert package.startswith(str(source))
+    programs = dict(map(json.loads, lines))
+    for fault, program in programs.items():
+        print(f"\n{fault}:\n{program or 'not found'}")
+    assert len(set(filter(None, programs.values()))) >= MIN_KNOWN_FAULTS
