@@ -15,8 +15,7 @@ class Accepted(Enum):
     CONFLICT = "a transaction is aborted after another commit, a restore or a leader change (sql.md, Retries)"
     OTHER_ERROR = "a statement reports its own error where sqlite3 first reports SQLITE_BUSY"
     RESTORE_REFUSED = "a restore refuses a schema that uses a replaced built-in (sql.md, Python functions)"
-    FILE_REFUSED = "`.read` refuses invalid UTF-8, or a pragma or BEGIN that its transaction would void (sql-shell.md)"
-    ARGUMENT_REFUSED = "`dqlite-py run` refuses `autocommit` before Python 3.12, as sqlite3 does"
+    FILE_REFUSED = "`.read` refuses a file that is not valid UTF-8 (sql-shell.md)"
 
     # Another state of the database. The model reruns the transaction there, and requires equal results.
     MOVED = "a transaction continues on a state in which its reads are the same (sql.md, Read transactions)"
@@ -25,5 +24,6 @@ class Accepted(Enum):
     # Documented defaults (sql.md, Different behaviour). The model applies them and compares the rest.
     EARLY_BEGIN = "WITH, a blob write, IMMEDIATE and SERIALIZABLE begin a transaction, but not under `dqlite-py run`"
     NO_TRANSACTION = "COMMIT and ROLLBACK do nothing without a transaction, except under `dqlite-py run` and in Hrana"
-    ATOMIC_FAILURE = "a call that fails outside a transaction changes nothing and leaves no transaction open"
+    ATOMIC_FAILURE = "a script, a file, or executemany with autocommit, changes nothing if it fails"
+    NESTED_FILE = "inside a transaction, the BEGIN and COMMIT of a file act as a savepoint (sql-shell.md)"
     INTERNAL_ROWS = "the counters omit the internal rows of FTS and of DROP TABLE"

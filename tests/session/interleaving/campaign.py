@@ -17,7 +17,7 @@ from tests.session.interleaving.comparison import INTERFACES, Run, Tally, progra
 from tests.session.interleaving.interfaces import Product
 from tests.session.interleaving.steps import CLUSTER_KINDS, Difference, Program, Settings
 
-SHRINK_RUNS = 150
+SHRINK_RUNS = 100
 SHRUNK_PER_GROUP = 2
 REQUIRED_KINDS = (
     *("read", "write", "ddl", "begin", "commit", "rollback", "savepoint", "pragma", "counters", "many", "copy"),

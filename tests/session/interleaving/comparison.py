@@ -116,16 +116,15 @@ class Run:
             clients = []
             for number, settings in enumerate(program.connections):
                 client = self.product.connect(program.interface, self.database, number, settings)
-                if client is None:
-                    self.tally.accept(Accepted.ARGUMENT_REFUSED)
-                clients.append(client and stack.enter_context(closing(client)))
+                clients.append(stack.enter_context(closing(client)))
             oracle = stack.enter_context(closing(Oracle(program, self.path, self.tally)))
             members = self._connect_to_each_member(stack)
             for step in self._single_steps():
                 if step.kind in CLUSTER_KINDS:
                     if (step.kind != "restore" or oracle.can_run(step)) and self._run_cluster_step(step):
                         oracle.disrupt()
-                elif (client := clients[step.connection]) and oracle.can_run(step):
+                elif oracle.can_run(step):
+                    client = clients[step.connection]
                     if program.connections[step.connection].consistency != "linearizable":
                         for member in members:
                             member.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()

@@ -420,6 +420,7 @@ class Grammar:
         if self._random.random() < 0.5:
             yield self._step("script", values=self._statements(), form=form)
             return
+        yield self._step("commit")  # inside a transaction, only the shell lets a file switch foreign keys off
         if self._random.random() < 0.7:
             yield self._step("pragma", "PRAGMA foreign_keys=ON")
         last = self._pick([], [], ["INSERT INTO nowhere VALUES (1)"])

@@ -137,12 +137,12 @@ class Product:
         return self._stack.enter_context(closing(Worker(command)))
 
     def connect(self, interface, database, number, settings):
-        """Return a client that runs steps, or None if the interface refuses the settings."""
+        """Return a client that runs steps."""
         if interface == "hrana":
             return HranaClient(self, database, number)
         if interface == "redirected":
-            is_open = self.redirected.call("connect", number, str(self.directory / "app.db"), settings)
-            return RedirectedClient(self.redirected, number) if is_open else None
+            self.redirected.call("connect", number, str(self.directory / "app.db"), settings)
+            return RedirectedClient(self.redirected, number)
         given = {"isolation_level": settings.level, "consistency": settings.consistency, "busy_timeout_s": 0}
         if interface == "asyncio":
             loop = asyncio.Runner()
@@ -240,6 +240,8 @@ class HranaClient:
                 "stmt": {"sql": step.sql or step.kind, "args": [*map(_to_hrana, step.values)]},
             }
         else:
+            if step.kind == "rollback":  # it fails, but it also acknowledges a commit that has failed
+                self._send({"type": "execute", "stmt": {"sql": "ROLLBACK"}})
             return Outcome(in_transaction=False)
         response, state = self._send(request, {"type": "get_autocommit"})
         self._in_transaction = not state["response"]["is_autocommit"]

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from tests.session.interleaving.accepted import Accepted
 from tests.session.interleaving.grammar import BOOLEAN_PRAGMAS
-from tests.session.interleaving.steps import DML_KINDS, Client, Outcome, Step, register
+from tests.session.interleaving.steps import Client, Outcome, Step, register
 
 HAS_AUTOCOMMIT = sys.version_info >= (3, 12)
 DRIVERS = ("blocking", "asyncio", "embedded")
@@ -143,12 +143,7 @@ class ModelConnection:
         if step.kind == "script":
             if not self._is_driver or step.form == "transaction" or self._client.run(Step(0, "commit")).error:
                 return None
-        elif (
-            self.in_transaction
-            or self.settings.level is not None
-            or step.kind not in DML_KINDS
-            or (step.kind == "write" and " OR FAIL " not in step.sql.replace("\n", " "))
-        ):
+        elif self.in_transaction or self.settings.level is not None or step.kind not in ("many", "copy"):
             return None
         before = self.state()
         self.sqlite.execute("BEGIN")
@@ -157,12 +152,9 @@ class ModelConnection:
         self.set_state(before)
         if not outcome.error:
             return None
-        self.accept_atomic_failure()
-        return outcome
-
-    def accept_atomic_failure(self):
         self._tally.accept(Accepted.ATOMIC_FAILURE)
         self.unknown_counters |= {"changes", "total", "rowid"}
+        return outcome
 
     def adopt_unknown_counters(self, step, found, expected):
         """Take the undefined counters from ``found``, both for this connection and for ``expected``."""

@@ -68,7 +68,7 @@ def compare_rqlite_request(run, steps):
                 ends = step.kind == "commit" or (step.kind == "savepoint" and step.sql.startswith("RELEASE"))
                 if not (was_open and ends and expected.error_class == "IntegrityError"):
                     sent.append((step, expected))
-    if not sent:
+    if all(step.kind == "pragma" for step, _ in sent):  # the API refuses settings that no statement would use
         return len(steps)
     body = [_to_rqlite(step) for step, _ in sent]
     results = run.product.post(steps[0].connection, f"/db/request?database={run.database}", body)["results"]
@@ -105,6 +105,7 @@ def compare_shell_run(run, steps):
 
     Return the number of steps that the shell has reached.
     """
+    steps = [*steps, Step(0, "commit")]
     text = "".join(_shell_input(run.product.directory, number, step) for number, step in enumerate(steps))
     code, output, errors = run.product.run_shell(steps[0].connection, run.database, text)
     results, model = _parse_results(output), ModelConnection(run.path, Settings(), "shell", run.tally)
@@ -118,10 +119,10 @@ def compare_shell_run(run, steps):
             if not check(run, model, step, results, ending):
                 if code != 1:
                     raise Difference("exit code", step, ending, "an error")
-                return done
+                return min(done, len(steps) - 1)
     if code or results:
         raise Difference("exit code", steps[-1], ending, "no error and no further output")
-    return len(steps)
+    return len(steps) - 1
 
 
 def _check_statement(run, model, step, results, ending):
@@ -148,7 +149,9 @@ def _check_file(run, model, step, results, ending):
     has_failed, was_open = not results, model.in_transaction
     with closing(open_file(run.path)) as committed, closing(open_file(":memory:")) as before:
         committed.backup(before)
-        expected = model.run(step)
+        if is_nested := was_open and step.form == "transaction":
+            run.tally.accept(Accepted.NESTED_FILE)
+        expected = model.run(replace(step, values=step.values[1:-1]) if is_nested else step)
         if not has_failed:
             results.pop(0)
             if expected.error:
@@ -157,10 +160,9 @@ def _check_file(run, model, step, results, ending):
             return True
         model.roll_back()
         before.backup(committed)
-    has_pragma = any(sql.startswith("PRAGMA") for sql in step.values)
     if expected.error:
         run.tally.accept(Accepted.ATOMIC_FAILURE)
-    elif step.form == "latin-1" or has_pragma or (was_open and step.form == "transaction"):
+    elif step.form == "latin-1":
         run.tally.accept(Accepted.FILE_REFUSED)
     else:
         raise Difference("error", step, ending, expected)

@@ -186,8 +186,6 @@ class Oracle:
             if not (was_open or found.in_transaction):
                 model.roll_back()
             return
-        if found.error and step.kind == "write" and not was_open and self._interface in DRIVERS:
-            self._end_failed_first_write(model, found, expected)
         self._require_equal(model, step, found, expected)
         if step.kind == "script" and model.settings.level != "ALWAYS" and self._interface != "hrana":
             transaction.history.clear()  # the script has committed them
@@ -195,12 +193,6 @@ class Oracle:
         transaction.history.append((step, found, increase))
         takes_lock = step.kind in WRITE_KINDS or step.form == "locking"
         transaction.holds_lock |= takes_lock and not found.error and found.rowcount != 0 and model.in_transaction
-
-    def _end_failed_first_write(self, model, found, expected):
-        if model.in_transaction and not found.in_transaction:
-            model.roll_back()
-            model.accept_atomic_failure()
-            expected.in_transaction = False
 
     def _require_equal(self, model, step, found, expected):
         model.adopt_unknown_counters(step, found, expected)

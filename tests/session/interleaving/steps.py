@@ -8,8 +8,7 @@ import zlib
 from dataclasses import dataclass, fields
 
 CLUSTER_KINDS = ("leader", "dump", "restore")  # these steps belong to no connection
-DML_KINDS = ("write", "many", "copy")
-WRITE_KINDS = (*DML_KINDS, "ddl", "blob", "script")
+WRITE_KINDS = ("write", "many", "copy", "ddl", "blob", "script")
 LOCAL_KINDS = ("pragma", "counters", "path", "begin", "rollback")  # their outcomes do not depend on the data
 COUNTERS = "SELECT changes() AS changes, total_changes() AS total, last_insert_rowid() AS rowid"
 SQLITE_BUSY, SQLITE_READONLY, SQLITE_BUSY_SNAPSHOT = 5, 8, 517

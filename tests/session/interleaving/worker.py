@@ -21,13 +21,7 @@ CLIENTS = {}
 
 def connect(number, path, settings):
     arguments = {"autocommit": False} if settings.level == "ALWAYS" else {"isolation_level": settings.level}
-    try:
-        CLIENTS[number] = Client(sqlite3.connect(path, timeout=0, **arguments), settings.functions)
-    except (TypeError, sqlite3.NotSupportedError):
-        if settings.level != "ALWAYS" or sys.version_info >= (3, 12):
-            raise
-        return False
-    return True
+    CLIENTS[number] = Client(sqlite3.connect(path, timeout=0, **arguments), settings.functions)
 
 
 def run(number, step):
