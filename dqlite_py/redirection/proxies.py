@@ -104,6 +104,7 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             files.require_no_data(redirected.path)
         else:
             files.create_placeholder(redirected.path)
+        _LocalConnection.row_factory.__set__(self, None)  # reading it while it is unset crashes Python 3.13
         self._dqlite = remote = DriverConnection(redirected.url, **settings)
         if mode == rules.LEGACY and remote.session.settings.autocommit:  # a setting in the URL
             level = None
