@@ -126,11 +126,11 @@ class Sqlite3Emulation:
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, in few requests."""
         batch = await self.start_batch(sql)
-        add, iterator = batch.pending.add, iter(runs)
+        add = batch.pending.add
         try:
             with batch.iterating():
                 self.is_iterating = True
-                for values in iterator:
+                for values in runs:
                     self.is_iterating = False  # an adapter must not use the connection
                     add(values)
                     self.is_iterating = True
