@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
+from sqlite3 import SQLITE_READONLY
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -20,7 +21,6 @@ from dqlite_py.session import exceptions
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.scripts import ScriptRunner, is_statement_error
 from dqlite_py.session.session import AutoBegin, Session
-from dqlite_py.session.session_state import SQLITE_READONLY
 from dqlite_py.session.statements import ParameterValues, encode_statement, require_control, require_single_statement
 from dqlite_py.session.states import State
 from dqlite_py.session.transaction import ReadSet
@@ -299,7 +299,7 @@ class Sqlite3Rules(Sqlite3Emulation):
         session.session_state.require_writable()
         may_share = len(sets) > 1 and self.trace is None and not session.needs_callbacks
         may_share = may_share and await runner.may_share_commit()
-        parts = [sets[:]] if may_share else [[one] for one in reversed(sets)]  # a stack
+        parts = [list(sets)] if may_share else [[one] for one in reversed(sets)]  # a stack
         changed = 0
         while parts:
             part = parts.pop()
@@ -313,7 +313,7 @@ class Sqlite3Rules(Sqlite3Emulation):
                 except exceptions.Error as error:
                     if exceptions.is_locked(error) or not is_statement_error(error):
                         raise
-                    parts += part[len(part) // 2 :], part[: len(part) // 2]
+                    parts += [part[len(part) // 2 :], part[: len(part) // 2]]
         return changed
 
     async def _run_script(self, script: str) -> None:
