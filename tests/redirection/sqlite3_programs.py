@@ -1,5 +1,7 @@
 """Small programs that print what they observe. The output must not depend on whether app.db is redirected."""
 
+from __future__ import annotations
+
 import os
 import sqlite3
 import sys
