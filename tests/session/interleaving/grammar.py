@@ -41,7 +41,7 @@ SUBQUERIES = (
 )
 BOOLEAN_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "query_only")
 TRUE_SPELLINGS = ("ON", "1", "yes", "TRUE", "'on'", '"1"', "0x1", "+1", "2", "01", "1.5", "[on]")
-FALSE_SPELLINGS = ("OFF", "0", "no", "false", "'off'", "0x0", "-1", "256", "maybe")
+FALSE_SPELLINGS = ("OFF", "0", "no", "false", "'off'", "0x0", "-1", "-0", "maybe")
 REBUILD = (
     "PRAGMA foreign_keys=OFF",
     "CREATE TABLE new_owner (id INTEGER PRIMARY KEY)",
