@@ -75,8 +75,9 @@ class ReadSet:
         """Record the tables that a query has read.
 
         If the server is too old to report these tables, the query counts as having read all tables.
+        A query without a table may still depend on the schema, through a view.
         """
-        names = response.tables.names if response.HasField("tables") else ("",)
+        names = (response.tables.names or ("sqlite_schema",)) if response.HasField("tables") else ("",)
         for name in names:
             self._add(name, response.version)
 

@@ -185,8 +185,9 @@ def test_a_lost_transaction_leaves_a_usable_connection(engine: Engine, service: 
         assert connection.scalars(select(DRINK.c.name)).all() == ["ale"]
 
 
-def test_a_url_with_the_sqlite_scheme_works(service: FakeSql) -> None:
-    url = f"sqlite+dqlite://{service.address}/app?create=true"
+@pytest.mark.process
+def test_a_url_with_the_sqlite_scheme_works(shared_url: str) -> None:
+    url = f"sqlite+{shared_url}"
     engine = create_engine(url, connect_args={"consistency": "local"})
 
     @event.listens_for(engine, "connect")

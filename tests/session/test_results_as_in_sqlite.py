@@ -108,6 +108,19 @@ def test_a_program_ends_as_with_sqlite3(program, shared_url):
         assert program(connection) == expected
 
 
+@pytest.mark.process
+def test_a_read_of_a_view_without_tables_conflicts_with_its_replacement(shared_url):
+    with (
+        closing(dqlite_py.connect(shared_url, isolation_level="SERIALIZABLE")) as reader,
+        closing(dqlite_py.connect(shared_url, isolation_level=None)) as writer,
+    ):
+        writer.executescript("CREATE TABLE t (a); CREATE VIEW v AS VALUES (1)")
+        assert reader.execute("SELECT count(*) FROM v").fetchall() == [(1,)]
+        writer.executescript("DROP VIEW v; CREATE VIEW v AS VALUES (1), (2)")
+        with pytest.raises(dqlite_py.TransactionLost):
+            reader.execute("INSERT INTO t VALUES (1)")
+
+
 def response(*values, **counters):
     rows = [pb.Row(values=values)] if values else []
     return pb.TransactResponse(result=pb.Result(rows=rows, **counters), open=True)
