@@ -186,8 +186,8 @@ def test_a_lost_transaction_leaves_a_usable_connection(engine: Engine, service: 
 
 
 @pytest.mark.process
-def test_a_url_with_the_sqlite_scheme_works(shared_url: str) -> None:
-    url = f"sqlite+{shared_url}"
+def test_a_url_with_the_sqlite_scheme_works(shared_cluster, database_name: str) -> None:
+    url = f"sqlite+dqlite://{shared_cluster.endpoints[0]}/{database_name}?create=true"
     engine = create_engine(url, connect_args={"consistency": "local"})
 
     @event.listens_for(engine, "connect")

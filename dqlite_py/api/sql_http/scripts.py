@@ -378,12 +378,16 @@ def adapt_to_transaction_option(steps: Iterable[ScriptStep]) -> Iterator[ScriptS
 
 
 def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
-    """Return whether all statements of a script are read-only.
+    """Return whether all statements of a script are plain queries.
+
+    Others, such as those with WITH, may rely on the larger limit for results that a transaction has.
 
     Transaction control such as BEGIN counts as read-only, unless ``is_atomic`` says that the URL
     option `transaction` already wraps the request in a transaction.
     """
-    return all(not is_atomic if step.control else sqltext.analyze(step.sql).is_query for step in steps)
+    return all(
+        not is_atomic if step.control else sqltext.analyze(step.sql).first_word in sqltext.READ_VERBS for step in steps
+    )
 
 
 async def run_read_only_script(

@@ -98,6 +98,6 @@ def test_pragmas_apply_to_an_atomic_request_and_end_with_it(tmp_path: Path) -> N
 def test_state_that_would_not_last_is_refused(tmp_path: Path) -> None:
     temporary = "CREATE TEMP TABLE scratch (a)"
     late = ["SELECT 1; PRAGMA recursive_triggers = 1; SELECT * FROM pragma_recursive_triggers"]
-    requests = ["PRAGMA foreign_keys = 1"], [temporary], [f"BEGIN; {temporary}; COMMIT"], late
-    for (outcome,) in run_requests(tmp_path, *(("request?", body) for body in requests)):
+    requests = ["PRAGMA foreign_keys = 1"], [temporary], [f"BEGIN; {temporary}; COMMIT"]
+    for (outcome,) in run_requests(tmp_path, *(("request?", body) for body in requests), ("query?", late)):
         assert isinstance(outcome, str)
