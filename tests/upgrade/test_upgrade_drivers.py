@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -16,7 +17,7 @@ from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
 from harness.released import COMMITS, FIRST, OLDER
-from tests.upgrade import driver_program
+from tests.upgrade import driver_program, session_program
 
 pytestmark = pytest.mark.process
 
@@ -34,15 +35,17 @@ run("ROLLBACK")
 """
 
 
-def assert_program_works(driver: Path, server: ServerProcess, database: str) -> None:
+def assert_program_works(
+    driver: Path, server: ServerProcess, database: str, program: ModuleType = driver_program
+) -> None:
     """Run the program with the driver in the directory ``driver``; expect sqlite3's results."""
     url = f"dqlite://{server.address.client}/{database}?create=true"
-    command = [sys.executable, "-P", driver_program.__file__, url]
+    command = [sys.executable, "-P", str(program.__file__), url]
     done = run(command, 120.0, env={**os.environ, "PYTHONPATH": str(driver)})
     assert done.returncode == 0, done.stderr
     imported, *results = done.stdout.splitlines()
     assert Path(imported).is_relative_to(driver)
-    assert results == driver_program.expected()
+    assert results == program.expected()
 
 
 @pytest.fixture(scope="module")
@@ -95,6 +98,18 @@ def test_both_drivers_work_through_a_follower_of_the_other_version(commit: str) 
             cluster.move_leader_to(leader)
             assert_program_works(released.source(commit), follower, f"old-{follower.name}")
             assert_program_works(REPOSITORY, follower, f"new-{follower.name}")
+
+
+def test_functions_temporary_tables_and_serializable_work_with_either_release_in_each_role() -> None:
+    with Cluster(released_server(), 2) as cluster:
+        old, new = cluster.members
+        runs_as(cluster, new, CURRENT_SERVER)
+        cluster.start()
+        for leader in (old, new):
+            cluster.move_leader_to(leader)
+            for member in (old, new):
+                assert_program_works(REPOSITORY, member, f"new-{leader.name}-{member.name}", session_program)
+            assert_program_works(released.source(), new, f"old-{leader.name}", session_program)
 
 
 def increment_counters(url: str, own: int, count: int) -> None:
