@@ -231,6 +231,7 @@ class Authorizer:
         self._schema = SchemaCache(self.schema_hash)
         self._parameters: Any = ()
         self._writes = 0  # write operations seen while compiling the statement
+        self._joins_server_table: bool | None = None  # None until SQLite compiles the statement
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
         self.extensions = ExtensionGuard(connection)
@@ -246,7 +247,7 @@ class Authorizer:
 
     def begin(self, text: str, parameters: Any) -> None:
         """Enable authorization for a user's statement, which may already be compiled and cached."""
-        cache, self._writes = self._access_cache, 0
+        cache, self._writes, self._joins_server_table = self._access_cache, 0, None
         self.table_access = cache.pop(text) if text in cache else TableAccess()
         if len(text) <= _MAX_CACHED_SQL_BYTES:  # SQLite compiles longer ones every time
             cache[text] = self.table_access
@@ -405,6 +406,11 @@ class Authorizer:
         return self._schema.has_virtual_tables
 
     @property
+    def may_keep_uncounted_rows(self) -> bool:
+        """Whether a trigger of the current statement may stop under FAIL, and keep rows that no counter includes."""
+        return self.table_access.has_trigger_writes and (self._schema.mentions_fail or "fail" in self.sql.lower())
+
+    @property
     def is_inline(self) -> bool:
         """Whether the connection runs statements on the event loop, so large values are refused."""
         return self.inline_limits is not None
@@ -429,6 +435,8 @@ class Authorizer:
             self._internal_calls += 1
             return apsw.SQLITE_OK
         self.call_count += 1
+        if self._joins_server_table is None:
+            self._joins_server_table = _may_join_server_table(self.sql)
         refusal = self._denial(operation, first or "", second or "", database)
         if self.extensions.protected and not refusal and not _is_on_temporary_table(operation, first, database):
             refusal = self.extensions.shadow_denial(operation, first or "", second or "", self.sql, source)
@@ -446,7 +454,8 @@ class Authorizer:
             return ""  # these may apply to all tables, including the server's
         # SQLite does not pass the new name of a renamed table.
         renames = operation == apsw.SQLITE_ALTER_TABLE and SERVER_TABLE_PREFIX in self.sql.lower()
-        if renames or first.lower().startswith(SERVER_TABLE_PREFIX) or second.lower().startswith(SERVER_TABLE_PREFIX):
+        is_named = first.lower().startswith(SERVER_TABLE_PREFIX) or second.lower().startswith(SERVER_TABLE_PREFIX)
+        if renames or is_named or self._joins_server_table:
             return f"table names that begin with {SERVER_TABLE_PREFIX} are reserved for the server"
         if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
             return ""
@@ -512,6 +521,19 @@ def schema_hash(connection: object) -> int:
     """Return a hash of the schema that ``connection`` sees, for use as a cache key."""
     assert isinstance(connection, apsw.Connection)
     return Authorizer.for_connection(connection).schema_hash()
+
+
+def _may_join_server_table(sql: str) -> bool:
+    """Return whether a statement names a table of the server, and has a join with USING or NATURAL.
+
+    SQLite does not authorize the columns that such a join compares. Unlike the compiled program, the
+    text also shows the joins of a view or a trigger that is being created.
+    """
+    if SERVER_TABLE_PREFIX not in sql.lower():
+        return False
+    words = set(sqltext.token_texts(sqltext.fold_case(sql)))
+    is_named = any(name.startswith(SERVER_TABLE_PREFIX) and name.isidentifier() for name in map(sqltext.unquote, words))
+    return is_named and not words.isdisjoint(("using", "natural"))
 
 
 def _schema_of(operation: int, first: str | None, database: str | None) -> str | None:

@@ -54,6 +54,7 @@ _VIRTUAL: Final = "SELECT 1 FROM {} WHERE type = 'table' AND rootpage = 0 LIMIT 
 # A trigger may call changes() directly or through a view.
 _CALLS_CHANGES: Final = """SELECT 1 FROM {}
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
+_MENTIONS_FAIL: Final = "SELECT 1 FROM {} WHERE sql LIKE '%fail%' LIMIT 1"
 _COLUMNS: Final = "SELECT name, type, hidden FROM temp.pragma_table_xinfo(?, 'main')"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
 _PLAIN: Final = _COMPARES | frozenset(
@@ -307,6 +308,7 @@ class SchemaCache:
         self._unverified_root_pages: frozenset[int] = frozenset()
         self.has_virtual_tables = False  # these access other tables without the authorizer
         self.may_call_changes = False  # possibly from inside a trigger
+        self.mentions_fail = False  # a definition may have the conflict clause FAIL
 
     def refresh(self, session: Connection) -> int:
         """Update the cache to the schema that the connection ``session`` sees; return its hash."""
@@ -316,6 +318,7 @@ class SchemaCache:
             source = schema_source(session)
             self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
             self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
+            self.mentions_fail = bool(session.execute(_MENTIONS_FAIL.format(source)).fetchall())
             self._unverified_root_pages = frozenset(
                 ()
                 if has_current_version_stamp(session)

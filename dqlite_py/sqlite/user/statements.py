@@ -188,7 +188,7 @@ class StatementRunner:
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
         self._has_large_constants = self._only_describes = False
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
-        self.failed_halfway = False  # the last statement failed, but its changed rows remain
+        self.failed_halfway = False  # the last statement failed, but its changed rows may remain
 
     def run(self, sql: str, runs: Sequence[Parameters] = (), consume: RowConsumer | None = None) -> ExecutionResult:
         """Run one statement once for each parameter set in ``runs``, or once without parameters.
@@ -253,7 +253,9 @@ class StatementRunner:
             if counts and result.may_have_written:
                 self._count_failed(start)
             self._undo(cursor, error)
-            self.failed_halfway = authorizer.state.total_changes() != start
+            self.failed_halfway = authorizer.state.total_changes() != start or (
+                isinstance(error, apsw.ConstraintError) and authorizer.may_keep_uncounted_rows
+            )
             refused = self._translate_error(sql, error) if isinstance(error, _REFUSALS) else error
             if isinstance(refused, StatementError) and result.may_have_written:
                 refused.counters = self._counters_since(start)

@@ -73,6 +73,7 @@ class TableAccess:
     callable_for: object = None  # the schema and the settings for which ``callable_functions`` holds
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
     changes_schema: bool = False
+    has_trigger_writes: bool = False
     # The facts from which ``connection_limits`` derives the statement's limits.
     object_names: set[str] = field(default_factory=set)  # tables, views and triggers, in lower case
     evaluates_any_table: bool = False  # it may compute indexes or columns of unnamed tables
@@ -94,6 +95,7 @@ class TableAccess:
         if operation == apsw.SQLITE_READ:
             self.read_tables = union_tables(self.read_tables, _read(name))
         elif operation in _WRITES:
+            self.has_trigger_writes |= bool(source)
             self.written_tables = union_tables(self.written_tables, _written(name))
         elif operation == apsw.SQLITE_PRAGMA and name in _SCHEMA_PRAGMAS:
             self.read_tables = union_tables(self.read_tables, frozenset((SCHEMA_TABLE,)))
