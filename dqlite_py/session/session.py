@@ -419,8 +419,18 @@ class Session:
                 self.session_state.record_failure(analysis.verb, error)
                 raise
         runs_once = len(chunks) == 1 and len(chunks[0].parameters) <= 1
-        operation = self._in_transaction(analysis, chunks)
-        return await self._in_own_transaction(operation, writes=not analysis.is_query, is_one_run=runs_once)
+        result = sql_pb2.Result()
+
+        async def run() -> None:
+            nonlocal result
+            result = await self._in_transaction(analysis, chunks)
+
+        try:
+            await self._in_own_transaction(run(), writes=not analysis.is_query, is_one_run=runs_once)
+        except exceptions.IntegrityError:
+            self.session_state.record_failed_commit(result)
+            raise
+        return result
 
     async def _in_own_transaction(self, operation: Awaitable[T], *, writes: bool = True, is_one_run: bool = False) -> T:
         """Await an operation that begins a transaction, and commit that. Roll back if anything fails.

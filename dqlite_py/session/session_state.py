@@ -134,6 +134,13 @@ class SessionState:
             state.changes = 0
             self._update_counters()
 
+    def record_failed_commit(self, result: sql_pb2.Result) -> None:
+        """Uncount the rows of a recorded statement whose own commit has failed. Those of its triggers still count."""
+        if result.rows_affected:
+            self.state.changes = 0
+            self.state.total_changes -= result.rows_affected
+            self._update_counters()
+
     def record_result(self, verb: str, result: sql_pb2.Result) -> None:
         """Update changes(), total_changes() and last_insert_rowid() from a statement's result."""
         if verb in DML_VERBS or result.total_changes:  # creating a virtual table inserts rows

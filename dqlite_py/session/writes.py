@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from sqlite3 import SQLITE_BUSY_SNAPSHOT
 from typing import Any, Final, TypeVar
 
 from dqlite_py.pb import sql_pb2
@@ -56,8 +57,17 @@ class Writer:
             if callbacks is not None:
                 request.callbacks.CopyFrom(callbacks)
                 request.expected_version = _NO_VERSION  # a leader that ignores the callbacks refuses this
+            has_earlier_attempt = False
+
+            def refusal_of_retry(response: sql_pb2.ExecuteResponse) -> sql_pb2.StatementError | None:
+                nonlocal has_earlier_attempt
+                has_earlier_attempt = response.error.code == SQLITE_BUSY_SNAPSHOT
+                return response.error if response.HasField("error") and not has_earlier_attempt else None
+
             with self._keys.remember_key_if_outcome_unknown(key):
-                reply = await self._servers.call_unary(EXECUTE_RPC, request, Idempotency.KEYED, _refusal)
+                reply = await self._servers.call_unary(EXECUTE_RPC, request, Idempotency.KEYED, refusal_of_retry)
+                if has_earlier_attempt:
+                    await self._fence_earlier_attempt(key)
             if reply.HasField("error"):
                 raise exceptions.from_statement_error(reply.error)
             return reply
@@ -151,6 +161,16 @@ class Writer:
             self._keys.observe_database_version(transaction.version)
         return transaction
 
+    async def _fence_earlier_attempt(self, key: str) -> None:
+        """Ensure that no attempt of a write that needs a transaction has taken effect, or can. Raises OutcomeUnknown.
+
+        A leader with another schema or of another release may accept the request that this one has refused.
+        """
+        try:
+            await self._commit_fence(key)
+        except exceptions.Error as error:
+            raise exceptions.outcome_unknown_error(f"an earlier attempt could not be cancelled: {error}") from error
+
     async def _fence_abandoned_write(self) -> None:
         """Ensure that an earlier write with an unknown outcome cannot take effect after the next write.
 
@@ -159,7 +179,7 @@ class Writer:
         it arrives later.
         """
         try:
-            await self._commit_fence()
+            await self._commit_fence(self._keys.abandoned_key)
         except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
             is_too_old = error.reason_code in {sql_pb2.KEY_FORGOTTEN, sql_pb2.RESPONSE_EVICTED}
@@ -168,17 +188,13 @@ class Writer:
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
 
-    async def _commit_fence(self) -> None:
-        """Commit an empty transaction under the abandoned key, and retry it if a leader change aborts it."""
+    async def _commit_fence(self, key: str) -> None:
+        """Commit an empty transaction under a write's key, and retry it if a leader change aborts it."""
         for left in reversed(range(MAX_REPLAYS)):
-            fence = await self._start(Request.Begin(database=self._database), self._keys.abandoned_key)
+            fence = await self._start(Request.Begin(database=self._database), key)
             try:
                 self._state.record_own_version_advance(fence.version, await fence.commit_as_fence())
                 return
             except exceptions.TransactionLost:
                 if not left:
                     raise
-
-
-def _refusal(response: sql_pb2.ExecuteResponse) -> sql_pb2.StatementError | None:
-    return response.error if response.HasField("error") else None

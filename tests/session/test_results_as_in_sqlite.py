@@ -8,8 +8,10 @@ from contextlib import closing
 import pytest
 
 import dqlite_py
+from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.transaction import ReadSet, are_equivalent
+from dqlite_py.session.transport import EXECUTE_RPC, CallFailed, run_blocking
 
 COUNTERS = "SELECT changes(), total_changes(), last_insert_rowid()"
 
@@ -44,6 +46,26 @@ def failed_statements(connection):
             seen.append(attempt(connection, f"INSERT OR {clause} INTO t VALUES ({key}), ({key + 1}), ({key})"))
             seen += [attempt(connection, COUNTERS), attempt(connection, "SELECT * FROM t"), connection.in_transaction]
     return seen
+
+
+def triggers_that_fail_halfway(connection):
+    connection.executescript(
+        "CREATE TABLE t (a); CREATE TABLE log (a UNIQUE); CREATE VIEW v AS SELECT 1 AS a;"
+        "CREATE TRIGGER shown INSTEAD OF INSERT ON v BEGIN INSERT INTO log VALUES (1), (1); END"
+    )
+    seen = [attempt(connection, f"INSERT OR {clause} INTO v VALUES (0)") for clause in ("ABORT", "FAIL")]
+    connection.execute("CREATE TRIGGER logged BEFORE INSERT ON t BEGIN INSERT OR FAIL INTO log VALUES (2), (2); END")
+    return seen, [attempt(connection, sql) for sql in ("INSERT INTO t VALUES (0)", "SELECT * FROM log", COUNTERS)]
+
+
+def deferred_foreign_key_with_a_function(connection):
+    connection.create_function("own", 1, abs)
+    connection.execute("PRAGMA foreign_keys = ON")
+    connection.executescript(
+        "CREATE TABLE parent (a PRIMARY KEY); CREATE TABLE child (a REFERENCES parent DEFERRABLE INITIALLY DEFERRED);"
+        "CREATE TRIGGER added AFTER INSERT ON child BEGIN INSERT INTO parent VALUES (-new.a); END"
+    )
+    return attempt(connection, "INSERT INTO child VALUES (own(1)), (2)"), attempt(connection, COUNTERS)
 
 
 def collation_with_integer_like_results(connection):
@@ -94,6 +116,8 @@ def table_expression_named_like_a_verb(connection):
     "program",
     [
         failed_statements,
+        triggers_that_fail_halfway,
+        deferred_foreign_key_with_a_function,
         collation_with_integer_like_results,
         function_that_only_a_late_parameter_set_reaches,
         statement_that_does_not_compile_after_a_blob_write,
@@ -119,6 +143,41 @@ def test_a_read_of_a_view_without_tables_conflicts_with_its_replacement(shared_u
         writer.executescript("DROP VIEW v; CREATE VIEW v AS VALUES (1), (2)")
         with pytest.raises(dqlite_py.TransactionLost):
             reader.execute("INSERT INTO t VALUES (1)")
+
+
+@pytest.mark.process
+def test_a_join_by_column_name_cannot_reach_a_table_of_the_server(shared_url):
+    with closing(dqlite_py.connect(shared_url, isolation_level=None)) as connection:
+        connection.execute("CREATE TABLE t (key)")
+        for join in ("JOIN _dqlite_requests USING (key)", "NATURAL JOIN main.'_DQLITE_requests'"):
+            for start in ("", "INSERT INTO t", "CREATE VIEW v AS"):
+                assert "reserved for the server" in attempt(connection, f"{start} SELECT 1 FROM t {join}")
+        own_tables = "SELECT name FROM sqlite_schema JOIN sqlite_schema USING (name) WHERE name NOT LIKE '_dqlite_%'"
+        assert attempt(connection, own_tables) == [("t",)]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("arrives_late", [False, True])
+def test_a_write_that_calls_a_function_takes_effect_once_after_a_lost_attempt(shared_url, monkeypatch, arrives_late):
+    call_unary, lost = GrpcTransport.call_unary, []
+
+    async def lose_first_write(transport, method, request, *rest):
+        if method is not EXECUTE_RPC or lost:
+            return await call_unary(transport, method, request, *rest)
+        lost.append(lambda: run_blocking(call_unary(transport, method, request, *rest)))
+        raise CallFailed("UNAVAILABLE", "the connection was reset")
+
+    with closing(dqlite_py.connect(shared_url, isolation_level=None)) as connection:
+        connection.executescript("CREATE TABLE t (a); CREATE VIEW v AS SELECT abs(2)")
+        connection.create_function("abs", 1, lambda number: -number)
+        monkeypatch.setattr(GrpcTransport, "call_unary", lose_first_write)
+        connection.execute("INSERT INTO t SELECT * FROM v")
+        if arrives_late:
+            with closing(dqlite_py.connect(shared_url, isolation_level=None)) as other:
+                other.executescript("DROP VIEW v; CREATE VIEW v AS SELECT 3")
+            with pytest.raises(CallFailed, match="key"):
+                lost[0]()
+        assert attempt(connection, "SELECT * FROM t") == [(-2,)]
 
 
 def response(*values, **counters):
