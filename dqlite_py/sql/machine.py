@@ -35,6 +35,7 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_INTERRUPT,
     SQLITE_NOMEM,
     SQLITE_TOOBIG,
+    ExecutionResult,
     StatementError,
     StatementRunner,
 )
@@ -276,7 +277,7 @@ class SqlMachine:
                 tables = union_tables(tables, result.written_tables)
             if tables is None:
                 self.stamp_sqlite_version_after_ddl(session)
-            written = statements.end()
+            written = _end_request(statements, response.results)
             if written and response.results:
                 response.results[-1].total_changes += written
         finally:  # a failed request also shares its transaction with other requests
@@ -353,6 +354,17 @@ class SqlMachine:
         """Apply a new quota, starting with the next request."""
         self._quota_bytes = quota_bytes
         self.write_intent.has_quota = bool(quota_bytes)
+
+
+def _end_request(statements: StatementRunner, results: Sequence[pb.Result]) -> int:
+    """Like ``StatementRunner.end``, but a failure has the counters that SQLite has after a single statement."""
+    try:
+        return statements.end()
+    except StatementError as error:
+        if len(results) == 1:  # the rows of its triggers still count
+            added, rowid = results[0].total_changes - results[0].rows_affected, results[0].last_insert_rowid
+            error.counters = ExecutionResult(total_changes=added, last_insert_rowid=rowid)
+        raise
 
 
 def _stored_outcome(entry: int, stored: bytes, *, may_read: bool) -> SqlOutcome:

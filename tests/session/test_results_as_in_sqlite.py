@@ -68,6 +68,15 @@ def deferred_foreign_key_with_a_function(connection):
     return attempt(connection, "INSERT INTO child VALUES (own(1)), (2)"), attempt(connection, COUNTERS)
 
 
+def statement_whose_own_commit_fails(connection):
+    connection.executescript(
+        "CREATE TABLE parent (id INTEGER PRIMARY KEY); CREATE TABLE log (a);"
+        "CREATE TABLE t (a REFERENCES parent DEFERRABLE INITIALLY DEFERRED);"
+        "CREATE TRIGGER logged AFTER INSERT ON t BEGIN INSERT INTO log VALUES (new.a); END; PRAGMA foreign_keys = ON"
+    )
+    return attempt(connection, "INSERT INTO t VALUES (1), (2)"), attempt(connection, COUNTERS)
+
+
 def collation_with_integer_like_results(connection):
     connection.create_collation("own", lambda first, second: Order((first > second) - (first < second)))
     connection.executescript("CREATE TABLE t (a); INSERT INTO t VALUES ('a'), ('b'), ('c')")
@@ -116,6 +125,7 @@ def table_expression_named_like_a_verb(connection):
     "program",
     [
         failed_statements,
+        statement_whose_own_commit_fails,
         triggers_that_fail_halfway,
         deferred_foreign_key_with_a_function,
         collation_with_integer_like_results,

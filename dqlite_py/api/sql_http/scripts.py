@@ -212,7 +212,7 @@ class HttpScriptRunner:
                 self._buffer_result(pb.Result())
             if error is not None:
                 if session.state is State.IDLE:  # by OR ROLLBACK or RAISE(ROLLBACK)
-                    self._void_buffered()
+                    self._replace_successes(pb.Result(), spares_queries=True)
                 elif not session.has_usable_transaction:
                     raise _Aborted(error)
                 await self._buffer_error(error)
@@ -229,7 +229,7 @@ class HttpScriptRunner:
         try:
             await self._in_transaction("BEGIN", self._run_until_error)
         except _Aborted as aborted:
-            self._void_buffered()
+            self._replace_successes(pb.Result())
             if error_alone:
                 self._buffered.clear()
             elif await self._steps.peek() is None:  # the commit failed
@@ -331,20 +331,15 @@ class HttpScriptRunner:
         self._string_changes = 0
         self._buffered.append(_BufferedResult(error, self._timing()))
 
-    def _void_buffered(self) -> None:
-        """Replace the buffered results of successful statements with empty results, because their
-        transaction was rolled back.
-        """
-        self._replace_successes(pb.Result())
-
     def _fail_buffered(self, message: str) -> None:
         self._replace_successes(script_parser.statement_error(message, SQLITE_ABORT))
 
-    def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
-        self._buffered = [
-            buffered._replace(outcome=outcome) if isinstance(buffered.outcome, pb.Result) else buffered
-            for buffered in self._buffered
-        ]
+    def _replace_successes(self, outcome: pb.Result | pb.StatementError, *, spares_queries: bool = False) -> None:
+        """Replace the buffered results of successful statements, because their transaction was rolled back."""
+        for at, buffered in enumerate(self._buffered):
+            result = buffered.outcome
+            if isinstance(result, pb.Result) and not (spares_queries and result.columns and not result.total_changes):
+                self._buffered[at] = buffered._replace(outcome=outcome)
 
     async def _flush_buffered(self) -> None:
         buffered, self._buffered = self._buffered, []

@@ -101,3 +101,14 @@ def test_state_that_would_not_last_is_refused(tmp_path: Path) -> None:
     requests = ["PRAGMA foreign_keys = 1"], [temporary], [f"BEGIN; {temporary}; COMMIT"]
     for (outcome,) in run_requests(tmp_path, *(("request?", body) for body in requests), ("query?", late)):
         assert isinstance(outcome, str)
+
+
+def test_a_query_keeps_its_rows_if_a_later_statement_rolls_back(tmp_path: Path) -> None:
+    body = [
+        "BEGIN",
+        "INSERT INTO item VALUES (1, 1)",
+        "SELECT id FROM item",
+        "INSERT OR ROLLBACK INTO item VALUES (1, 1)",
+    ]
+    (outcomes,) = run_requests(tmp_path, ("request?", body))
+    assert outcomes[2] == [[1]]

@@ -101,7 +101,11 @@ class ModelConnection:
         """Run a step, and return the outcome that the product must have."""
         if not self.in_transaction or step.kind == "blob":
             self.sqlite.execute("SELECT 1 FROM sqlite_schema").fetchall()  # reloads a stale schema
+        was_open = self.in_transaction
         outcome = self._failure_without_effect(step) or self._run(step)
+        if self._is_driver and self.in_transaction and not (was_open or outcome.error) and self._has_no_sets(step):
+            self._tally.accept(Accepted.NO_SETS)
+            self.roll_back()
         if self._interface != "redirected" and has_with(step) and not outcome.error:
             outcome.rowcount = self.counters()[0]  # sqlite3 does not recognize the write
         if step.kind == "ddl" and "DROP TABLE" in step.sql:
@@ -110,6 +114,11 @@ class ModelConnection:
         elif step.kind == "write" and not outcome.error:
             self.unknown_counters.discard("changes")
         return replace(outcome, total_changes=self.counters()[1], in_transaction=self.in_transaction)
+
+    def _has_no_sets(self, step):
+        if step.kind == "copy":
+            return not self.sqlite.execute(step.values[0]).fetchall()
+        return step.kind == "many" and not step.values
 
     def _run(self, step):
         is_emulated = self.settings.level == "ALWAYS" and not HAS_AUTOCOMMIT
