@@ -95,11 +95,14 @@ class ColumnNumbers:
 def find_ambiguous_numbers(columns: Sequence[ColumnNumbers], separator: str) -> None:
     """Set ``ambiguous`` in each column that has a number whose mark may separate thousands."""
     continental = {Form.COMMA, Form.THOUSANDS}
-    in_file = {form for column in columns for form in column.examples}
+    # Commas between the cells suggest decimal points, so only a column of numbers proves otherwise.
+    has_commas = separator == "," and len(columns) > 1
+    witnesses = [column for column in columns if not (has_commas and Form.TEXT in column.examples)]
+    in_file = {form for column in witnesses for form in column.examples}
     for column in columns:
         forms = column.examples.keys()
         # A program that writes 2.5 as 2.500 does not write 750 without decimals.
-        is_uneven = forms >= {Form.INTEGER, Form.PADDED_POINT_OR_THOUSANDS}
+        is_uneven = not has_commas and forms >= {Form.INTEGER, Form.PADDED_POINT_OR_THOUSANDS}
         is_suspect = separator == ";" or is_uneven or bool(in_file & continental)
         doubtful: set[Form] = set()
         if forms & continental or (is_suspect and Form.POINT not in forms):
