@@ -126,7 +126,8 @@ def test_a_file_has_the_result_of_sqlite_or_changes_nothing(shell, tmp_path, see
         at = chance.randrange(len(statements))
         kept = statements[at].encode()[: chance.randrange(1, len(statements[at].encode()) - 1)]
         content = "".join(f"{statement}\n" for statement in statements[:at]).encode() + kept
-        if not kept.rstrip().endswith(b"*/"):  # that is between two statements
+        # A cut after a comment or in a query is as harmless as one between two statements.
+        if not kept.rstrip().endswith(b"*/") and b"*/ SELECT" not in kept:
             assert "line " in read(shell, tmp_path, content), kept
             assert state(shell.connection) == before, kept
     expected = state_in_sqlite(tmp_path / "model.db", statements)
@@ -185,7 +186,15 @@ def test_deferring_foreign_keys_commits_no_orphan(shell, tmp_path, script):
         ("CREATE INDEX by_text ON note (text)\r\n", True),
         ("BEGIN; VACUUM; COMMIT", True),
         ("-- the end", True),
-        ("INSERT INTO note VALUES (2, 2)", False),
+        ("INSERT INTO note VALUES (2, 2)", True),
+        ("UPDATE note SET text = 2 WHERE id = 1\n", True),
+        ("DELETE FROM team WHERE name = 'red'", True),
+        ("SELECT * FROM note", True),
+        ("CREATE TRIGGER t AFTER DELETE ON note BEGIN SELECT 1; END", True),
+        ("DELETE FROM team WHERE id = 1", False),
+        ("DROP TABLE player", False),
+        ("UPDATE note SET text = 'all'", False),
+        ("UPDATE note SET text = (SELECT name FROM team WHERE id = 1)\n", False),
         ("INSERT INTO note (text) SELECT name FROM team\n", False),
         ("DELETE FROM team\n", False),
         ("CREATE TRIGGER t AFTER DELETE ON note BEGIN\nSELECT 1;\n", False),
@@ -201,8 +210,9 @@ def test_the_end_of_a_file_is_accepted_or_refused_with_its_line(shell, tmp_path,
     assert shell.connection.execute("SELECT count(*) FROM note WHERE id = 1").fetchall() == [(is_accepted,)]
 
 
-def test_a_single_statement_needs_no_transaction(shell, tmp_path):
-    assert read(shell, tmp_path, "PRAGMA change_log=ON;\n") == ""
+@pytest.mark.parametrize("before", ["", "PRAGMA foreign_keys=ON; SELECT 1;"])
+def test_a_single_write_needs_no_transaction(shell, tmp_path, before):
+    assert read(shell, tmp_path, f"{before}PRAGMA change_log=ON;\n") == ""
     assert shell.connection.execute("PRAGMA change_log").fetchall() != [(0,)]
 
 

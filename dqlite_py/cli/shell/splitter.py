@@ -95,16 +95,20 @@ def _is_one_insert(line: str) -> bool:
 def _may_be_truncated(last: str) -> bool:
     """Return whether a file's last statement, which has no semicolon, must be refused.
 
-    People omit the last semicolon, so a statement on a complete line is accepted, unless it changes
-    rows and a WHERE clause could have followed.
+    People omit the last semicolon, so the statement is accepted unless a cut could have changed what
+    it writes: its last name or number may be incomplete, or its WHERE clause may be missing.
     """
-    verb = sqltext.analyze(last).verb
-    if verb == "COMMIT":
+    verb, tokens = sqltext.analyze(last).verb, [token.upper() for token in sqltext.token_texts(last)]
+    if verb in {"SELECT", "COMMIT", "VACUUM"} or (verb == "CREATE" and tokens[-2:] == [";", "END"]):
         return False
-    if not last.rstrip(" \t").endswith("\n"):
+    if not last.rstrip(" \t").endswith("\n") and not tokens[-1].endswith((")", "'")):
         return True
-    *_, final_token = sqltext.token_texts(last)
-    return verb in sqltext.DML_VERBS and not (verb in sqltext.INSERT_VERBS and final_token == ")")  # noqa: S105
+    depth, lacks_where = 0, False
+    for token in tokens:
+        depth += (token == "(") - (token == ")")  # noqa: S105
+        if depth == 0 and token in {"UPDATE", "FROM", "WHERE"}:
+            lacks_where = token != "WHERE"  # noqa: S105
+    return lacks_where and verb in sqltext.DML_VERBS
 
 
 class _Splitter:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, pairwise
 from typing import BinaryIO, Final
 
 import click
@@ -68,7 +68,6 @@ class _FileRunner:
         self._own_savepoint = f"{transaction.savepoint}_own"  # stands for the file's BEGIN
         self._savepoints: list[str] = []  # those of the file; empty outside its own transactions
         self._begin_line = 0
-        self._has_one_item = False
         self._was_deferring: bool | None = None  # defer_foreign_keys before the file first set it
         self._is_deferring = False  # the file has turned defer_foreign_keys on
         self._has_unchecked_writes = False  # writes whose foreign keys that pragma has deferred
@@ -76,13 +75,11 @@ class _FileRunner:
 
     def run(self, work: Iterator[tuple[int, str | WriteBatch]]) -> None:
         """Run all statements. Raises InvalidInput and the driver's errors."""
-        first_items = list(islice(work, 2))
-        self._has_one_item = len(first_items) == 1
-        for number, item in chain(first_items, work):
+        for (number, item), (_, following) in pairwise(chain(work, [(0, "")])):
             if not self._savepoints:
                 self._begin_line = number
             try:
-                self._run_item(item)
+                self._run_item(item, is_last=following == "")
             except Error:
                 self._transaction.failed_lines = format_error_location(number, item)
                 raise
@@ -91,7 +88,7 @@ class _FileRunner:
                 self._begin_line, "the transaction that begins here has no COMMIT, so the file may be truncated"
             )
 
-    def _run_item(self, item: str | WriteBatch) -> None:
+    def _run_item(self, item: str | WriteBatch, *, is_last: bool) -> None:
         if isinstance(item, WriteBatch):
             self._before_write()
             item.run(self._connection)
@@ -108,8 +105,8 @@ class _FileRunner:
             self._set_deferral(is_on=pragma.is_on)
         else:
             # PRAGMA change_log and the indexes of etcd's keys cannot be part of a transaction,
-            # and a single statement needs none, except that INSERT OR FAIL can stop halfway.
-            if self._has_one_item and not (self._transaction.is_nested or analysis.verb in sqltext.DML_VERBS):
+            # and a file's only write needs none, except that INSERT OR FAIL can stop halfway.
+            if is_last and not (self._connection.in_transaction or analysis.verb in sqltext.DML_VERBS):
                 self._transaction.is_committing = True
             elif not analysis.is_query:
                 self._before_write()
