@@ -34,10 +34,15 @@ _SCHEMA_FACTS = """SELECT foreign_keys,
     FROM pragma_foreign_keys"""
 
 
-async def execute_dml(session: Session, texts: Sequence[str]) -> None:
-    """Run INSERT, UPDATE and DELETE statements until one fails."""
+async def execute_dml(session: Session, texts: Sequence[str], trace: Callable[[str], None]) -> None:
+    """Run INSERT, UPDATE and DELETE statements until one fails, and call ``trace`` with each that ran or failed."""
+
+    async def execute(sql: str) -> ResultSet:
+        trace(sql)
+        return await session.execute(sql)
+
     session.require_usable()
-    await session.guarded(ScriptRunner(session, session.execute).run_dml(texts))
+    await session.guarded(ScriptRunner(session, execute, trace).run_dml(texts))
 
 
 class ScriptRunner:

@@ -157,6 +157,12 @@ def test_a_failure_in_an_open_transaction_undoes_only_the_file(shell, tmp_path):
     assert state(connection) == before
 
 
+@pytest.mark.parametrize("rows", [3, 100])
+def test_an_error_among_consecutive_writes_names_its_own_line(shell, tmp_path, rows):
+    script = "".join(f"INSERT INTO note VALUES ({key}, 'x');\n" for key in [*range(rows), 0, rows])
+    assert f"file.sql, line {rows + 1}: UNIQUE" in read(shell, tmp_path, script)
+
+
 def test_a_conflict_that_ends_the_open_transaction_is_reported(shell, tmp_path):
     shell.connection.execute("BEGIN")
     assert "aborted" in read(shell, tmp_path, "INSERT OR ROLLBACK INTO team VALUES (1, 'again');")

@@ -43,11 +43,7 @@ class WriteBatch:
 
         The effect is the same as that of executing each statement separately.
         """
-        connection.set_trace_callback(self._started.append)
-        try:
-            connection.run(execute_dml(connection.session, self.statements))
-        finally:
-            connection.set_trace_callback(None)
+        connection.run(execute_dml(connection.session, self.statements, self._started.append))
 
     @property
     def error_location(self) -> str:
