@@ -1118,19 +1118,27 @@ class TransactRequest(_message.Message):
 
         STATEMENT_FIELD_NUMBER: _builtins.int
         CALLBACKS_FIELD_NUMBER: _builtins.int
+        MORE_FIELD_NUMBER: _builtins.int
         @_builtins.property
         def statement(self) -> Global___Statement: ...
         @_builtins.property
         def callbacks(self) -> Global___Callbacks: ...
+        @_builtins.property
+        def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]:
+            """Further INSERT, UPDATE and DELETE statements, which make the request a `Batch`. It ends after the
+            first statement that calls the client. An older leader ignores them, and responds with one `result`.
+            """
+
         def __init__(
             self,
             *,
             statement: Global___Statement | None = ...,
             callbacks: Global___Callbacks | None = ...,
+            more: _abc.Iterable[Global___Statement] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "statement", b"statement"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "statement", b"statement"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "more", b"more", "statement", b"statement"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

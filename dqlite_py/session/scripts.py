@@ -95,7 +95,9 @@ class ScriptRunner:
         """Run the statements in one transaction, and in one request if they fit."""
         session, texts = self._session, [part.sql for part in parts]
         session.session_state.require_writable()
-        if session.functions.apply_to_all_statements or sum(map(len, texts)) >= self._max_characters:
+        is_long = len(texts) >= MIN_STATEMENTS_TO_BATCH
+        needs_stream = session.functions.apply_to_all_statements or (is_long and session.needs_callbacks)
+        if needs_stream or sum(map(len, texts)) >= self._max_characters:
             try:
                 await self._in_order([sqltext.analyze("BEGIN IMMEDIATE"), *parts, sqltext.analyze("COMMIT")])
             except BaseException:
@@ -103,7 +105,7 @@ class ScriptRunner:
                 raise
             return
         self._trace(texts)
-        if len(texts) >= MIN_STATEMENTS_TO_BATCH and not session.needs_callbacks:  # a retry would repeat calls
+        if is_long:
             may_merge, _ = await self._allowed_optimizations()
             merged = list(inserts.merge_inserts(texts)) if may_merge else texts
             if len(merged) < len(texts) and await self._try_in_one_request(merged):
@@ -129,11 +131,11 @@ class ScriptRunner:
     async def run_dml(self, texts: Sequence[str]) -> None:
         """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""
         self._session.session_state.require_writable()
-        if self._session.needs_callbacks:
+        if self._session.functions.apply_to_all_statements:
             await self._one_by_one(texts)
             return
         may_merge = may_share = False
-        if len(texts) >= MIN_STATEMENTS_TO_BATCH:
+        if len(texts) >= MIN_STATEMENTS_TO_BATCH and not self._session.needs_callbacks:  # a retry would repeat calls
             may_merge, may_share = await self._allowed_optimizations()
         for chunk in self._chunks(texts):
             merged = list(inserts.merge_inserts(chunk)) if may_merge else chunk
@@ -204,10 +206,11 @@ class ScriptRunner:
         return True
 
     async def _in_batches(self, texts: Sequence[str], *, traces: bool = False) -> None:
-        statements, results = _encode(texts), list[Result]()
+        statements, results, size = _encode(texts), list[Result](), len(texts)
         try:
-            while len(results) < len(statements):
-                await self._session.execute_batch(statements[len(results) :], results)
+            while (done := len(results)) < len(statements):
+                await self._session.execute_batch(statements[done : done + size], results)
+                size = 2 * (len(results) - done)  # the statements that the leader leaves out are sent again
         finally:
             self._trace(texts[: len(results) + 1] if traces else ())  # including one that has failed
 

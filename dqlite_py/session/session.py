@@ -298,16 +298,16 @@ class Session:
 
         The leader may run only the first few; the caller sends the rest again. If a statement fails, its
         error is raised, and the statements before it stay in effect. The leader gets each statement as it
-        is, so the session must have no functions, and no statement may be one that it executes itself.
+        is, so none may be one that the session executes itself. With functions, each must be one that changes rows.
         """
         self.require_usable()
         assert self.in_transaction, "a batch needs an open transaction"
         analyses = [analyze(statement.sql) for statement in statements]
-        request = Request(batch=Request.Batch(statements=statements), connection=self.session_state.state)
-        request.uses_temporary = self.may_have_temporary_objects and any(map(self._uses_temporary, analyses))
-        await self.guarded(self._run_batch(request, analyses, results))
+        await self.guarded(self._run_batch(statements, analyses, results))
 
-    async def _run_batch(self, request: Request, analyses: Sequence[Analysis], results: list[sql_pb2.Result]) -> None:
+    async def _run_batch(
+        self, statements: Sequence[sql_pb2.Statement], analyses: Sequence[Analysis], results: list[sql_pb2.Result]
+    ) -> None:
         def record() -> int:
             done = self._transaction.results if isinstance(self._transaction, ClientTransaction) else ()
             for analysis, result in zip(analyses, done, strict=False):
@@ -315,8 +315,14 @@ class Session:
             results.extend(done)
             return len(done)
 
+        state = self.session_state.state
+        uses_temporary = self.may_have_temporary_objects and any(map(self._uses_temporary, analyses))
         try:
-            await self._request(request)
+            if self.needs_callbacks:
+                await self._request_with_callbacks(statements, state, uses_temporary)
+            else:
+                batch = Request.Batch(statements=statements)
+                await self._request(Request(batch=batch, connection=state, uses_temporary=uses_temporary))
         except exceptions.Error as error:
             self.session_state.record_failure(analyses[record()].verb, error)
             raise
@@ -616,14 +622,25 @@ class Session:
     async def _run_chunk(
         self, statement: sql_pb2.Statement, uses_temporary: bool, begin: AutoBegin | None
     ) -> sql_pb2.Result:
-        """Run one request's worth of a statement, and serve its calls of this connection's functions."""
+        """Run one request's worth of a statement."""
         state = self.session_state.take_state_if_pragma_changed()
         if not self.needs_callbacks:
             return await self._request(
                 Request(execute=statement, connection=state, uses_temporary=uses_temporary), begin
             )
+        return await self._request_with_callbacks([statement], state, uses_temporary, begin)
+
+    async def _request_with_callbacks(
+        self,
+        statements: Sequence[sql_pb2.Statement],
+        state: sql_pb2.Connection | None,
+        uses_temporary: bool,
+        begin: AutoBegin | None = None,
+    ) -> sql_pb2.Result:
+        """Send a statement or a batch like ``_request``, and serve its calls of this connection's functions."""
         calls = self.functions.new_evaluator()
-        request = calls.request(statement, state)
+        request = calls.request(statements[0], state)
+        request.execute_with_callbacks.more.extend(statements[1:])
         while True:
             request.uses_temporary = uses_temporary
             result = await self._request(request, begin)

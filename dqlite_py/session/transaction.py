@@ -320,7 +320,7 @@ class ClientTransaction:
         self.has_written_temporary |= response.temporary_written
         self.function_calls = response.function_calls if response.HasField("function_calls") else None
         self._finished_requests += self.function_calls is None
-        is_single = not (request.HasField("batch") or response.HasField("error"))
+        is_single = not (request.HasField("batch") or response.HasField("error") or response.results)
         self.results = (response.result,) if is_single else response.results
         self.record(request, response)
         return response
@@ -518,12 +518,21 @@ def are_equivalent(first: Any, second: Any) -> bool:
 
 
 def _observable(response: Any) -> tuple[Any, ...]:
-    result = response.result
-    # Unlike Python's values, their encoding distinguishes 1 from 1.0, and 0.0 from -0.0.
-    values = msgpack.packb(list(decode_rows(result))), response.function_calls.SerializeToString()
-    counters = result.rows_affected, last_change_count(result), result.total_changes, result.last_insert_rowid
+    results = list(map(_observable_result, (response.result, *response.results)))
     # Not the error's offset: SQLite reports none if the statement came from the leader's cache.
-    return response.error.code, response.error.message, response.open, list(result.columns), values, counters
+    return (
+        response.error.code,
+        response.error.message,
+        response.open,
+        results,
+        response.function_calls.SerializeToString(),
+    )
+
+
+def _observable_result(result: sql_pb2.Result) -> tuple[Any, ...]:
+    counters = result.rows_affected, last_change_count(result), result.total_changes, result.last_insert_rowid
+    # Unlike Python's values, their encoding distinguishes 1 from 1.0, and 0.0 from -0.0.
+    return list(result.columns), msgpack.packb(list(decode_rows(result))), counters
 
 
 async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:

@@ -382,6 +382,9 @@ class LeaderTransactions:
             plain = pb.TransactRequest()
             plain.CopyFrom(request)
             plain.execute.CopyFrom(request.execute_with_callbacks.statement)
+            if more := request.execute_with_callbacks.more:
+                plain.batch.statements.extend([request.execute_with_callbacks.statement, *more])
+                transaction.has_functions = True
             if not transaction.has_functions:
                 with suppress(NeedsCallbacks):
                     names = values.decode_registered_names(request.execute_with_callbacks)
@@ -602,7 +605,8 @@ def _run_batch(
 ) -> None:
     """(on the writer thread) Run a batch of statements, and append the result of each to ``results``.
 
-    The batch stops early once the results exceed a size limit; the client then sends the remaining
+    The batch stops early once the results exceed a size limit, or a statement has called the client,
+    whose limits and cached results hold for one statement. The client then sends the remaining
     statements again. Raises StatementError at the first statement that fails.
     """
     connection = request.connection if request.HasField("connection") else None
@@ -612,7 +616,8 @@ def _run_batch(
         results.append(_run_one(session, transaction, single))
         connection = None
         size_bytes += results[-1].ByteSize()
-        if size_bytes > _BATCH_RESULT_BYTES or transaction.writer.has_ended:
+        has_called = transaction.calling is not None and transaction.calling.has_called
+        if size_bytes > _BATCH_RESULT_BYTES or has_called or transaction.writer.has_ended:
             return
 
 

@@ -10,7 +10,7 @@ import pytest
 import dqlite_py
 from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.session.transaction import ReadSet, are_equivalent
+from dqlite_py.session.transaction import ClientTransaction, ReadSet, are_equivalent
 from dqlite_py.session.transport import EXECUTE_RPC, CallFailed, run_blocking
 
 COUNTERS = "SELECT changes(), total_changes(), last_insert_rowid()"
@@ -114,6 +114,22 @@ def script_whose_trigger_reads_changes(connection):
     return attempt(connection, "SELECT * FROM log")
 
 
+def long_script_with_a_function(connection):
+    calls, seen = [], []
+    connection.create_function("own", 1, lambda number: calls.append(number) or 1000 // number)
+    inserts = "".join(
+        f"INSERT INTO t VALUES ({number if number % 15 else f'own({number})'});" for number in range(1, 50)
+    )
+    for end in ("", "INSERT INTO t VALUES (own(1000));", "INSERT INTO t VALUES (own(0));"):
+        connection.executescript("DROP TABLE IF EXISTS t; CREATE TABLE t (a UNIQUE)")
+        try:
+            connection.executescript(f"BEGIN; {inserts} {end} INSERT INTO t VALUES (-1); INSERT INTO t VALUES (-2)")
+        except sqlite3.Error as error:
+            seen.append(str(error))
+        seen += [attempt(connection, COUNTERS), attempt(connection, "SELECT * FROM t"), attempt(connection, "COMMIT")]
+    return calls, seen
+
+
 def table_expression_named_like_a_verb(connection):
     connection.isolation_level = "DEFERRED"
     cursor = connection.execute("WITH replace AS (SELECT 1) SELECT * FROM replace")
@@ -132,6 +148,7 @@ def table_expression_named_like_a_verb(connection):
         function_that_only_a_late_parameter_set_reaches,
         statement_that_does_not_compile_after_a_blob_write,
         script_whose_trigger_reads_changes,
+        long_script_with_a_function,
         table_expression_named_like_a_verb,
     ],
 )
@@ -190,6 +207,18 @@ def test_a_write_that_calls_a_function_takes_effect_once_after_a_lost_attempt(sh
         assert attempt(connection, "SELECT * FROM t") == [(-2,)]
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("form", ["{}", "BEGIN; {} COMMIT"])
+def test_a_script_is_batched_although_the_connection_has_a_function(shared_url, monkeypatch, form):
+    send, requests = ClientTransaction.send, []
+    monkeypatch.setattr(ClientTransaction, "send", lambda self, sent: requests.append(sent) or send(self, sent))
+    with closing(dqlite_py.connect(shared_url, isolation_level=None)) as connection:
+        connection.create_function("own", 1, abs)
+        connection.executescript(form.format("CREATE TABLE t (a);" + "INSERT INTO t VALUES (1);" * 200))
+        assert attempt(connection, "SELECT count(*) FROM t") == [(200,)]
+    assert len(requests) < 5
+
+
 def response(*values, **counters):
     rows = [pb.Row(values=values)] if values else []
     return pb.TransactResponse(result=pb.Result(rows=rows, **counters), open=True)
@@ -201,6 +230,7 @@ def response(*values, **counters):
         (response(pb.Value(integer=1)), response(pb.Value(real=1))),
         (response(pb.Value(real=0.0)), response(pb.Value(real=-0.0))),
         (response(total_changes=1), response(total_changes=0)),
+        (pb.TransactResponse(results=[{"rows_affected": 1}]), pb.TransactResponse(results=[{"rows_affected": 2}])),
         (response(rows_affected=2, changes=0), response(rows_affected=2, changes=1)),
         (
             pb.TransactResponse(error={"code": 19, "counters": {"changes": 1}}),

@@ -53,6 +53,9 @@ def results(connection: Any) -> Iterator[Any]:
             yield connection.execute(sql).fetchall()
         except (sqlite3.Error, dqlite_py.Error) as error:
             yield str(error)
+    values = "'e'", "'f'", "upper('g')", "'h'", "'i'"
+    connection.executescript("BEGIN;" + "".join(f"INSERT INTO t (a) VALUES ({one});" for one in values) + "COMMIT")
+    yield connection.execute("SELECT *, total_changes() FROM t ORDER BY id").fetchall()
 
 
 def conflicts(url: str, other: Any) -> Iterator[bool]:
