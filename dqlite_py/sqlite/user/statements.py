@@ -253,9 +253,7 @@ class StatementRunner:
             if counts and result.may_have_written:
                 self._count_failed(start)
             self._undo(cursor, error)
-            self.failed_halfway = authorizer.state.total_changes() != start or (
-                isinstance(error, apsw.ConstraintError) and authorizer.may_keep_uncounted_rows
-            )
+            self.failed_halfway = self._may_have_kept_rows(error, start)
             refused = self._translate_error(sql, error) if isinstance(error, _REFUSALS) else error
             if isinstance(refused, StatementError) and result.may_have_written:
                 refused.counters = self._counters_since(start)
@@ -283,6 +281,11 @@ class StatementRunner:
             result.written_tables = self._written_tables(needs_program=result.total_changes != result.rows_affected)
         self._number += 1
         return result
+
+    def _may_have_kept_rows(self, error: BaseException, start: int) -> bool:
+        """Return whether a failed statement, before which total_changes() was ``start``, may have left changes."""
+        is_counted = self._authorizer.state.total_changes() != start
+        return is_counted or (isinstance(error, apsw.ConstraintError) and self._authorizer.may_keep_uncounted_rows)
 
     def _written_tables(self, *, needs_program: bool) -> TableSet:
         tables = self.table_access(needs_program=needs_program).written_tables
