@@ -69,6 +69,7 @@ class Sqlite3Rules(Sqlite3Emulation):
         self.mode, self.level, self.begin_sql = LEGACY, level, f"BEGIN {level}"
         self._path = path
         self._reads_by_result = WeakKeyDictionary[ResultSet, ReadSet]()  # of queries outside a transaction
+        self._held_results: list[ResultSet] = []  # unfinished when the running ``executemany`` began
         self._spent_iterator: object = object()  # see ``execute_many``
 
     # --- transaction control ----------------------------------------------------------------------
@@ -242,7 +243,7 @@ class Sqlite3Rules(Sqlite3Emulation):
         queries, state = self.session.queries, self.session.session_state
         try:
             for rows, reads in list(self._reads_by_result.items()):
-                if not rows.has_rows_left:
+                if not (rows.has_rows_left or rows in self._held_results):
                     del self._reads_by_result[rows]
                 elif not (state.is_read_only or state.query_only):
                     queries.reads.update(reads, state.own_commit_version)
@@ -263,12 +264,17 @@ class Sqlite3Rules(Sqlite3Emulation):
                 )
             sets, self._spent_iterator = chain(first, runs), object()  # a cursor or a file that starts again
         await self._reopen_after_failed_commit()
+        outer = self._held_results
         try:
+            # The iterator is read ahead, which may finish a query that sqlite3 would still be running.
+            self._held_results = [*outer, *(rows for rows in self._reads_by_result if rows.has_rows_left)]
             rows = await super().execute_many(sql, sets)
         except exceptions.DatabaseError as error:
             if isinstance(runs, Iterator) and error.sqlite_errorcode is not None:
                 self._spent_iterator = runs
             raise
+        finally:
+            self._held_results = outer
         rows.close()  # sqlite3 discards the rows of RETURNING
         if not _DML.match(sql):
             rows.rowcount = -1

@@ -23,7 +23,8 @@ class Accepted(Enum):
 
     # Documented defaults (sql.md, Different behaviour). The model applies them and compares the rest.
     EARLY_BEGIN = "WITH, a blob write, IMMEDIATE and SERIALIZABLE begin a transaction, but not under `dqlite-py run`"
-    NO_SETS = "executemany without parameter sets begins no transaction, except under `dqlite-py run`"
+    EARLIER_READ = "the cursor that feeds the first executemany is a read before the transaction (sql.md, Transactions)"
+    NO_BEGIN = "the driver begins no transaction for a write without parameter sets, or one that query_only refuses"
     NO_TRANSACTION = "COMMIT and ROLLBACK do nothing without a transaction, except under `dqlite-py run` and in Hrana"
     ATOMIC_FAILURE = "a script, a file, or executemany with autocommit, changes nothing if it fails"
     NESTED_FILE = "inside a transaction, the BEGIN and COMMIT of a file act as a savepoint (sql-shell.md)"

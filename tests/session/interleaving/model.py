@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from tests.session.interleaving.accepted import Accepted
 from tests.session.interleaving.grammar import BOOLEAN_PRAGMAS
-from tests.session.interleaving.steps import Client, Outcome, Step, register
+from tests.session.interleaving.steps import SQLITE_READONLY, Client, Outcome, Step, register
 
 HAS_AUTOCOMMIT = sys.version_info >= (3, 12)
 DRIVERS = ("blocking", "asyncio", "embedded")
@@ -97,14 +97,21 @@ class ModelConnection:
             return not found.error or found.in_transaction
         return level != "DEFERRED" and found.in_transaction
 
+    def as_repeated_in_a_replay(self, step):
+        """Return the part of a transaction's first step that belongs to the transaction."""
+        if not (self._is_driver and step.kind == "copy" and self.settings.level == "DEFERRED"):
+            return step
+        self._tally.accept(Accepted.EARLIER_READ)
+        return replace(step, kind="many", values=tuple(self.sqlite.execute(step.values[0])))
+
     def run(self, step):
         """Run a step, and return the outcome that the product must have."""
         if not self.in_transaction or step.kind == "blob":
             self.sqlite.execute("SELECT 1 FROM sqlite_schema").fetchall()  # reloads a stale schema
         was_open = self.in_transaction
         outcome = self._failure_without_effect(step) or self._run(step)
-        if self._is_driver and self.in_transaction and not (was_open or outcome.error) and self._has_no_sets(step):
-            self._tally.accept(Accepted.NO_SETS)
+        if self._is_driver and self.in_transaction and not was_open and self._sends_nothing(step, outcome):
+            self._tally.accept(Accepted.NO_BEGIN)
             self.roll_back()
         if self._interface != "redirected" and has_with(step) and not outcome.error:
             outcome.rowcount = self.counters()[0]  # sqlite3 does not recognize the write
@@ -115,7 +122,9 @@ class ModelConnection:
             self.unknown_counters.discard("changes")
         return replace(outcome, total_changes=self.counters()[1], in_transaction=self.in_transaction)
 
-    def _has_no_sets(self, step):
+    def _sends_nothing(self, step, outcome):
+        if outcome.error:
+            return outcome.error == SQLITE_READONLY and step.kind != "script"
         if step.kind == "copy":
             return not self.sqlite.execute(step.values[0]).fetchall()
         return step.kind == "many" and not step.values

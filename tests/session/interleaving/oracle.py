@@ -178,6 +178,7 @@ class Oracle:
             self._tally.accept(Accepted.EARLY_BEGIN)
             self._begin(model)
         was_open, total = model.in_transaction, model.counters()[1]
+        repeated = step if was_open or found.error else model.as_repeated_in_a_replay(step)
         expected = model.run(step)
         increase = expected.total_changes - total
         if found.error and expected.is_conflict:
@@ -190,7 +191,7 @@ class Oracle:
         if step.kind == "script" and model.settings.level != "ALWAYS" and self._interface != "hrana":
             transaction.history.clear()  # the script has committed them
             transaction.start_state, transaction.epoch, transaction.is_suspended = model.state(), self._epoch, False
-        transaction.history.append((step, found, increase))
+        transaction.history.append((repeated, found, increase))
         takes_lock = step.kind in WRITE_KINDS or step.form == "locking"
         transaction.holds_lock |= takes_lock and not found.error and found.rowcount != 0 and model.in_transaction
 
