@@ -101,7 +101,10 @@ class Oracle:
         transaction.may_hold_lock |= may_lock and not found.is_conflict
         transaction.awaits_replay &= step.kind in ("pragma", "begin") or found.error == SQLITE_READONLY
         is_end = step.kind in ("commit", "rollback") and not found.error and not step.sql
-        keeps_reads = model.settings.level == "SERIALIZABLE" and step.kind in ("read", "pragma", "counters")
+        was_refused = found.error in (SQLITE_BUSY, SQLITE_READONLY) and step.kind != "script"
+        keeps_reads = model.settings.level == "SERIALIZABLE" and (
+            was_refused or step.kind in ("read", "pragma", "counters")
+        )
         if is_end or not (model.in_transaction or keeps_reads):
             self._epoch += transaction.may_hold_lock
             self._end(model)
@@ -214,7 +217,10 @@ class Oracle:
     def _bring_up_to_date(self, model, step, found):
         """Run the transaction again on the latest state, if the step needs that state."""
         transaction = self._transactions[model]
-        has_effect = any(one.kind in WRITE_KINDS and not outcome.error for one, outcome, _ in transaction.history)
+        # A write that fails may keep a part of its changes.
+        has_effect = any(
+            one.kind in WRITE_KINDS and seen.error != SQLITE_READONLY for one, seen, _ in transaction.history
+        )
         ends = step.kind == "commit" or (step.kind == "script" and self._interface != "hrana")
         if (ends and model.settings.level != "ALWAYS") or step.kind in ("commit", "savepoint"):
             is_needed = transaction.is_suspended and has_effect
