@@ -154,7 +154,7 @@ class StartRefused(DqliteError):
     reason: str
 
 
-class DataOutOfStep(Fatal, StartRefused):
+class DataDiverged(Fatal, StartRefused):
     """This member's data conflicts with the data of the rest of the cluster.
 
     This happens when a data directory was replaced by an old copy of itself, on this member or on
@@ -162,7 +162,7 @@ class DataOutOfStep(Fatal, StartRefused):
     """
 
 
-class NoSoundCopy(Fatal, StartRefused):
+class NoIntactCopy(Fatal, StartRefused):
     """A database file is damaged, and no other member has an intact copy to repair it from."""
 
 

@@ -11,11 +11,11 @@ import apsw
 
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES, Authorizer
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
-from dqlite_py.sqlite.user.statements import SQLITE_ERROR, StatementError, StatementRunner
 from dqlite_py.sqltext import Pragma, analyze
+from dqlite_py.user_sql.authorizer import MAX_STATEMENT_BYTES, Authorizer
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.function_costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
+from dqlite_py.user_sql.statements import SQLITE_ERROR, StatementError, StatementRunner
 
 T = TypeVar("T")
 

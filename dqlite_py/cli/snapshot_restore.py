@@ -41,10 +41,10 @@ from dqlite_py.pb import webhook_pb2
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.session import admin
 from dqlite_py.session.transport import run_blocking
-from dqlite_py.sqlite.user import change_log
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
+from dqlite_py.user_sql import change_log
 
 CONNECT_TIMEOUT_S: Final = 10.0
 _SERVER_TABLES_BYTES: Final = 64 << 10  # the most that the server adds to a newly restored file

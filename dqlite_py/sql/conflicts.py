@@ -12,7 +12,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.peers.contract import PREVIOUS_RELEASE
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.versions import index_of
-from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, tables_overlap
+from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, tables_overlap
 
 
 def decode_tables_read(read: pb.Read) -> TableSet:

@@ -1,7 +1,7 @@
 """The change feed of a database: every committed transaction, exactly once and in order.
 
 The leader records changes in the change log, a hidden table of that database
-(``sqlite/user/change_log``). Every member therefore has the changes as soon as it has the rows, and
+(``user_sql/change_log``). Every member therefore has the changes as soon as it has the rows, and
 a client can resume on any member from the last position that it received. Nothing is buffered for a
 client: the next chunk is read only after the previous one was sent.
 
@@ -31,8 +31,8 @@ from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.sql.access import require_read_permission
 from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.change_log import ChangeChunk
+from dqlite_py.user_sql import change_log
+from dqlite_py.user_sql.change_log import ChangeChunk
 
 MAX_READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
 _READ_COST_S: Final = 0.0001  # estimated event loop time per read

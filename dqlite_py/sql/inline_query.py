@@ -31,9 +31,9 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.versions import version_at
-from dqlite_py.sqlite.user.programs import NeedsCallbacks
-from dqlite_py.sqlite.user.statements import DEFAULT_CONNECTION_STATE, run_direct_query
-from dqlite_py.sqlite.user.table_access import TableSet
+from dqlite_py.user_sql.programs import NeedsCallbacks
+from dqlite_py.user_sql.statements import DEFAULT_CONNECTION_STATE, run_direct_query
+from dqlite_py.user_sql.table_access import TableSet
 
 ITERATION_BUDGET_S: Final = 0.002  # after this, no further query starts in the same iteration
 PROGRESS_HANDLER_COST_S: Final = 0.0005  # charged if a query reaches the progress handler

@@ -8,11 +8,11 @@ from typing import Final
 
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql import idempotency
-from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.authorizer import schema_hash
-from dqlite_py.sqlite.user.statements import StatementRunner
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import analyze
+from dqlite_py.user_sql import change_log
+from dqlite_py.user_sql.authorizer import schema_hash
+from dqlite_py.user_sql.statements import StatementRunner
 
 # An upper bound for what one transaction adds to the idempotency records.
 _RECORDS_BYTES: Final = 4 << 20

@@ -25,9 +25,9 @@ from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.sqlite.readers import current_cancellation
-from dqlite_py.sqlite.user.statements import Row, Value
-from dqlite_py.sqlite.user.virtual_tables import TableScanRequest, VirtualTableSource
 from dqlite_py.system.time_slices import wait_for_slice
+from dqlite_py.user_sql.statements import Row, Value
+from dqlite_py.user_sql.virtual_tables import TableScanRequest, VirtualTableSource
 
 T = TypeVar("T")
 KEYSPACE_DATABASE: Final = "etcd"  # the database name under which clients query these tables

@@ -24,11 +24,11 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.authorizer import schema_hash
-from dqlite_py.sqlite.user.programs import NeedsCallbacks
-from dqlite_py.sqlite.user.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.user_sql import change_log
+from dqlite_py.user_sql.authorizer import schema_hash
+from dqlite_py.user_sql.programs import NeedsCallbacks
+from dqlite_py.user_sql.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
+from dqlite_py.user_sql.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_FULL,
     SQLITE_INTERNAL,
@@ -39,7 +39,7 @@ from dqlite_py.sqlite.user.statements import (
     StatementError,
     StatementRunner,
 )
-from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
+from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)

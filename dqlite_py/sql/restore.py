@@ -36,8 +36,8 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.machine import SqlOutcome, call_with_bugs_as_sql_errors
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.replacement import ReplacementSource
-from dqlite_py.sqlite.user.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.user_sql.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
+from dqlite_py.user_sql.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_ERROR,
     SQLITE_FULL,

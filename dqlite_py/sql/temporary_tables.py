@@ -28,10 +28,17 @@ from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.sqlite.user.authorizer import SQLITE_TABLE_PREFIX, schema_hash
-from dqlite_py.sqlite.user.idle_connections import shrink_idle_connection, used_schema_bytes
-from dqlite_py.sqlite.user.statements import SQLITE_ABORT, SQLITE_FULL, SQLITE_MISUSE, StatementError, StatementRunner
 from dqlite_py.sqlite.writers import PrivateWriter
+from dqlite_py.user_sql.authorizer import SQLITE_TABLE_PREFIX, schema_hash
+from dqlite_py.user_sql.idle_connections import shrink_idle_connection, used_schema_bytes
+from dqlite_py.user_sql.statements import (
+    SQLITE_ABORT,
+    SQLITE_FULL,
+    SQLITE_MISUSE,
+    StatementError,
+    StatementRunner,
+    never_late,
+)
 
 RELEASE_CALL: Final = "sql.release_temporary"
 CONNECTION_BYTES: Final = 256 << 10  # the memory of an idle connection, without its schema
@@ -251,7 +258,7 @@ class TransactionTemporaries:
         if self._database is None:
             return
         try:
-            StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True).flush_virtual_tables()
+            StatementRunner(session, is_late=never_late, max_result_bytes=0, may_write=True).flush_virtual_tables()
         except StatementError:
             roll_back_transaction(self._database.writer.connection)  # the table may have discarded them
             raise

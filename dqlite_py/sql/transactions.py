@@ -53,10 +53,11 @@ from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.sqlite.user.client_functions import guarded, has_client_functions
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.sqlite.writers import is_private
+from dqlite_py.user_sql.client_functions import guarded, has_client_functions
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
+from dqlite_py.user_sql.statements import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_AUTH,
     SQLITE_FULL,
@@ -65,9 +66,9 @@ from dqlite_py.sqlite.user.statements import (
     SQLITE_TOOBIG,
     StatementError,
     StatementRunner,
+    never_late,
 )
-from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
-from dqlite_py.sqlite.writers import is_private
+from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
 T = TypeVar("T")
 
@@ -472,7 +473,7 @@ class LeaderTransactions:
         database = transaction.writer.database
 
         def last(session: SqlConnection) -> SqlOutcome:
-            statements = StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True)
+            statements = StatementRunner(session, is_late=never_late, max_result_bytes=0, may_write=True)
             statements.end()
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)

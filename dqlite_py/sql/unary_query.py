@@ -10,8 +10,8 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
-from dqlite_py.sqlite.user.programs import NeedsCallbacks
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.user_sql.programs import NeedsCallbacks
+from dqlite_py.user_sql.statements import (
     SQLITE_INTERRUPT,
     SQLITE_MISUSE,
     SQLITE_TOOBIG,

@@ -9,9 +9,11 @@ from typing import Final
 import msgpack
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.programs import RegisteredNames
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.sqltext import fold_case
+from dqlite_py.system.time_slices import wait_if_slice_expired
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.programs import RegisteredNames
+from dqlite_py.user_sql.statements import (
     DEFAULT_CONNECTION_STATE,
     SQLITE_BUSY,
     ExecutionResult,
@@ -20,9 +22,7 @@ from dqlite_py.sqlite.user.statements import (
     StatementError,
     Value,
 )
-from dqlite_py.sqlite.user.table_access import TableSet
-from dqlite_py.sqltext import fold_case
-from dqlite_py.system.time_slices import wait_if_slice_expired
+from dqlite_py.user_sql.table_access import TableSet
 
 _VALUES_PER_SLICE: Final = 1000
 ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all other threads

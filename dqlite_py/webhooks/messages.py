@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql.feed import decode_changes
-from dqlite_py.sqlite.user import change_log
+from dqlite_py.user_sql import change_log
 from dqlite_py.webhooks.table import Webhook
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105

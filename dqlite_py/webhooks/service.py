@@ -22,7 +22,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Random
 from dqlite_py.sql.access import unpack_caller
 from dqlite_py.sql.feed import NothingKept
-from dqlite_py.sqlite.user.change_log import retained_position_range
+from dqlite_py.user_sql.change_log import retained_position_range
 from dqlite_py.webhooks import table
 from dqlite_py.webhooks.delivery import Delivery
 from dqlite_py.webhooks.messages import SECRET_PREFIX, ChangesUnavailable, JsonEncoder, format_sequence

@@ -154,6 +154,7 @@ _SUITES: Final = {
     "journal": ("tests/journal", _RULES),
     "seams.py": ("tests/journal", _RULES),
     "vfs": ("tests/vfs", "tests/sqlite", _RULES),
+    "user_sql": ("tests/sqlite", "tests/sql", _RULES),
     "sqlite": ("tests/sqlite", "tests/vfs", "tests/kv", _RULES),
     "replica": (_RULES, "tests/replica", "tests/simulation"),
     "kv": ("tests/kv", "tests/auth", _RULES),

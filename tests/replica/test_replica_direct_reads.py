@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
-from dqlite_py.sqlite.user import statements as direct
-from dqlite_py.sqlite.user.statements import DirectQueryResult, run_direct_query
+from dqlite_py.user_sql import statements as direct
+from dqlite_py.user_sql.statements import DirectQueryResult, run_direct_query
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 

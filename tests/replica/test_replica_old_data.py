@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import (
     CorruptFile,
-    DataOutOfStep,
+    DataDiverged,
     DqliteError,
     Fatal,
     PeerFailed,
@@ -40,7 +40,7 @@ def _copy(member: SimReplica) -> SimulatedDisk:
 async def _why_it_ended(member: SimReplica) -> str:
     async with asyncio.timeout(10):
         await member.stopped.wait()
-    assert isinstance(member.stopped_by, DataOutOfStep)
+    assert isinstance(member.stopped_by, DataDiverged)
     return member.stopped_by.reason
 
 
@@ -229,11 +229,11 @@ def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: b
 
 
 def test_data_out_of_step_is_fatal_and_older_members_can_decode_it() -> None:
-    error = DataOutOfStep(reason="x")
+    error = DataDiverged(reason="x")
     assert isinstance(error, Fatal)
     assert isinstance(error, StartRefused)
     name, values = to_wire(error)
-    assert isinstance(from_wire([name, values]), DataOutOfStep)
+    assert isinstance(from_wire([name, values]), DataDiverged)
     unknown = DqliteError.registry.pop(name)  # as in a release without this error
     try:
         assert isinstance(from_wire([name, values]), PeerFailed)

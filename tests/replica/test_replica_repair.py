@@ -13,7 +13,7 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.errors import CopyRefused, DamagedPage, NoSoundCopy, SnapshotDamaged
+from dqlite_py.errors import CopyRefused, DamagedPage, NoIntactCopy, SnapshotDamaged
 from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -434,7 +434,7 @@ def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
         damage(member)
         await member.parts.scrubber.scrub_all()
         await asyncio.wait_for(member.stopped.wait(), 5)
-        assert isinstance(member.stopped_by, NoSoundCopy)
+        assert isinstance(member.stopped_by, NoIntactCopy)
         assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
@@ -449,7 +449,7 @@ def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creatio
         member.disk.unlink(file_of(member, "etcd"))
         await member.start()
         await asyncio.wait_for(member.stopped.wait(), 5)
-        assert isinstance(member.stopped_by, NoSoundCopy)
+        assert isinstance(member.stopped_by, NoIntactCopy)
         assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
@@ -463,7 +463,7 @@ def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -
             damage(member, page=5 + number)
         await leader.parts.scrubber.scrub_all()
         ended = await cluster.wait_for(lambda: [one.stopped_by for one in cluster.members if one.stopped_by], "an end")
-        assert isinstance(ended[0], NoSoundCopy)
+        assert isinstance(ended[0], NoIntactCopy)
         for member in cluster.members:
             await member.crash()
 
@@ -479,7 +479,7 @@ def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
         damage(member)
         joiner = await join(cluster, member)
         ended = await cluster.wait_for(lambda: member.stopped_by, "the end")
-        assert isinstance(ended, NoSoundCopy)
+        assert isinstance(ended, NoIntactCopy)
         await member.crash()
         await joiner.crash()
 

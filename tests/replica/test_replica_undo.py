@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import DiskFailed, Fatal, NoSoundCopy
+from dqlite_py.errors import DiskFailed, Fatal, NoIntactCopy
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
@@ -201,7 +201,7 @@ def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(tmp_pa
             await assert_identical(cluster)
         else:
             ended = await cluster.wait_for(lambda: leader.stopped_by, "the end")
-            assert isinstance(ended, NoSoundCopy)
+            assert isinstance(ended, NoIntactCopy)
             await leader.crash()
 
     run_scenario(tmp_path, scene, size=1, limits=PATIENT)

@@ -51,6 +51,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "status": "status",
     "system": "system",
     "transfer": "transfer",
+    "user_sql": "sqlite sql",
     "version.py": "test_public_package.py",
     "vfs": "vfs sqlite",
     "watch": "watch",

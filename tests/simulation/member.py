@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dqlite_py.errors import (
     CorruptFile,
-    DataOutOfStep,
+    DataDiverged,
     DiskFailed,
     DqliteError,
     Fatal,
@@ -189,7 +189,7 @@ class SimServer(SqlReplica):
                 error = error.exceptions[0]
             self.stopped_by = error
             self.stopped.set()
-            if isinstance(error, DataOutOfStep) and self.is_forgetful:
+            if isinstance(error, DataDiverged) and self.is_forgetful:
                 self.cluster.coverage.hit("old disks noticed")
                 self.condemned = True
             elif self._damages and isinstance(error, REFUSALS):

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dqlite_py.errors import DataOutOfStep, DqliteError, ServerStopped
+from dqlite_py.errors import DataDiverged, DqliteError, ServerStopped
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.loop import run_virtual
@@ -163,7 +163,7 @@ class RestoredDisks:
 
     async def _see_to(self, member: SimReplica) -> None:
         """Remove a stopped member as its error advises, or restart it if there is no leader."""
-        if not isinstance(member.stopped_by, DataOutOfStep):
+        if not isinstance(member.stopped_by, DataDiverged):
             raise RestoreViolation(f"{member.name} has ended") from member.stopped_by
         leader = self._cluster.leader
         if leader is None or leader is member or len(self._cluster.members) <= 2:

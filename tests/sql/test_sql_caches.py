@@ -16,7 +16,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import decode_changes
-from dqlite_py.sqlite.user import change_log, reindex
+from dqlite_py.user_sql import change_log, reindex
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, put_many, run_scenario
 from tests.kit.simulation.sql_cluster import (
     NAME,

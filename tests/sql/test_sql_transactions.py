@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.user_sql.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import assert_identical, block_inbound, isolate, leader_of, others_than, outcome_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query

@@ -20,11 +20,11 @@ from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.session.dump import open_database_read_only
 from dqlite_py.sql.watchdog import run_watchdog
-from dqlite_py.sqlite.user import fts_snippets
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.function_costs import CostlyCalls
-from dqlite_py.sqlite.user.parameters import PositionalStatement
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
+from dqlite_py.user_sql import fts_snippets
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.function_costs import CostlyCalls
+from dqlite_py.user_sql.parameters import PositionalStatement
+from dqlite_py.user_sql.statements import StatementError, StatementRunner
 
 BUDGET_BYTES = 16 << 20
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.sqlite.user.index_rewrite import MAX_REWRITTEN_CHARS, rewrite_indexed_expressions
+from dqlite_py.user_sql.index_rewrite import MAX_REWRITTEN_CHARS, rewrite_indexed_expressions
 
 
 class Table:

@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementError, StatementRunner
 
 TERMS = " UNION ALL SELECT 1" * 498
 ROWS = ", (random())" * 3100

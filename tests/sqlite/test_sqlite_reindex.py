@@ -10,8 +10,8 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.user import reindex
-from dqlite_py.sqlite.user.authorizer import schema_hash
+from dqlite_py.user_sql import reindex
+from dqlite_py.user_sql.authorizer import schema_hash
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 from tests.sql.restore.files import WITH_OWN_BUILT_INS, seen_with_own_built_ins, write_with_own_built_ins
 
@@ -46,7 +46,7 @@ for statement in sys.argv[2:]:
 """
 DELETE = """
 import sys, apsw
-from dqlite_py.sqlite.user import reindex
+from dqlite_py.user_sql import reindex
 connection = apsw.Connection(sys.argv[1])
 for renews in (False, True):
     if renews:

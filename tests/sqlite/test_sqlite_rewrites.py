@@ -10,8 +10,8 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sqlite.user import bounded_functions
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
+from dqlite_py.user_sql import bounded_functions
+from dqlite_py.user_sql.statements import StatementError, StatementRunner
 
 Pair = tuple[apsw.Connection, apsw.Connection]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))]

@@ -8,10 +8,10 @@ from unittest.mock import patch
 import apsw
 import pytest
 
-from dqlite_py.sqlite.user import programs
-from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
-from dqlite_py.sqlite.user.table_access import TableSet, tables_overlap, union_tables
+from dqlite_py.user_sql import programs
+from dqlite_py.user_sql.authorizer import Authorizer
+from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.table_access import TableSet, tables_overlap, union_tables
 
 SCHEMA = """
 CREATE TABLE parent(a INTEGER PRIMARY KEY, b);

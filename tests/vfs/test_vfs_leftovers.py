@@ -116,7 +116,7 @@ def test_a_checkpoint_below_speculation_outlives_its_rollback(tmp_path: Path) ->
 
 SOURCES = [
     path
-    for package in ("vfs", "sqlite")
+    for package in ("vfs", "sqlite", "user_sql")
     for path in sorted((Path(__file__).parents[2] / "dqlite_py" / package).glob("*.py"))
 ]
 

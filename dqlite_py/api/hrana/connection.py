@@ -24,8 +24,8 @@ from dqlite_py.session.states import State
 from dqlite_py.session.transaction import MAX_REPLAY_BYTES
 from dqlite_py.session.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.sql.admission import ResultMemory
-from dqlite_py.sqlite.user.columns import DESCRIBE_PREFIX
 from dqlite_py.sqltext import DML_VERBS
+from dqlite_py.user_sql.columns import DESCRIBE_PREFIX
 
 # How long a statement waits for a leader or for another writer. It exceeds the default of
 # --sql-idle-timeout, so that a writer outlasts an abandoned transaction.

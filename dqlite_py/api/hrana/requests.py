@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from dqlite_py import sqltext
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.sqlite.user.statements import Value
+from dqlite_py.user_sql.statements import Value
 
 T = TypeVar("T")
 

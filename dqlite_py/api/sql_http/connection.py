@@ -32,8 +32,8 @@ from dqlite_py.session.session_state import MAX_LEADER_WAIT_MS, SessionState
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.states import State
 from dqlite_py.session.transport import CallFailed, RpcMethod, run_blocking
-from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_ERROR, SQLITE_INTERRUPT
 from dqlite_py.sqltext import Analysis, analyze
+from dqlite_py.user_sql.statements import SQLITE_BUSY, SQLITE_ERROR, SQLITE_INTERRUPT
 
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
 MAX_OFFLINE_SAVEPOINTS: Final = 1000  # the session searches them linearly, on the event loop

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import STORED_PRAGMAS
-from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
-from dqlite_py.sqlite.user.statements import SQLITE_ERROR, SQLITE_RANGE
 from dqlite_py.sqltext import CONTROL_VERBS, TransactionControl, analyze
+from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
+from dqlite_py.user_sql.statements import SQLITE_ERROR, SQLITE_RANGE, never_late
 
 NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
 
@@ -90,7 +90,7 @@ def split_into_steps(strings: Iterable[pb.Statement]) -> Iterator[ScriptStep]:
 def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> ScriptStep:
     control = analyze(sql).control
     if control is None and begins_transaction(sql):
-        refusal = dry_run_on_empty_database([(sql, ())], is_late=bool)  # for SQLite's own message
+        refusal = dry_run_on_empty_database([(sql, ())], is_late=never_late)  # for SQLite's own message
         message = f"syntax error in {sql!r:.100}" if refusal is None else refusal.message
         return ScriptStep(sql, is_last, error=statement_error(message))
     return ScriptStep(sql, is_last, parameters, control)

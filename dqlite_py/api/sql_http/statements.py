@@ -26,8 +26,8 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import exceptions
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
-from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_READONLY, SQLITE_TOOBIG
+from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
+from dqlite_py.user_sql.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_READONLY, SQLITE_TOOBIG
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
 EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"

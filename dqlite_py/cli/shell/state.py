@@ -154,7 +154,7 @@ class SqlShell:
         first = first_transaction(text) if self._pending_database else []
         if first:
             # Imported lazily, because it loads SQLite.
-            from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
+            from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
 
             deadline_s = time.monotonic() + DRY_RUN_TIMEOUT_S
             checked = ((one, ()) for one in first)

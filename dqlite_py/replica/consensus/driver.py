@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dqlite_py.errors import DataOutOfStep, DiskFull, ServerStopped
+from dqlite_py.errors import DataDiverged, DiskFull, ServerStopped
 from dqlite_py.journal.log_writer import AppendBatch, LogWriteResult
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import (
@@ -597,7 +597,7 @@ def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
     return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
-def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataOutOfStep:
+def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataDiverged:
     """Return the error that explains how this member's data diverged, and how to recover."""
     if isinstance(error, AcknowledgedEntriesLost):
         finding = (
@@ -613,7 +613,7 @@ def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | Commi
             "older copies. Keep a copy of this data directory and recover what you need from it (see "
             "docs/limits.md). Then"
         )
-    return DataOutOfStep(
+    return DataDiverged(
         reason=f"{finding} remove this member (`dqlite-py member remove {member_id:x}`), empty its data directory and "
         "start it again with --server"
     )

@@ -24,7 +24,7 @@ from dqlite_py.errors import (
     DatabaseNotFound,
     DiskFull,
     DqliteError,
-    NoSoundCopy,
+    NoIntactCopy,
     OutcomeUnknown,
     PeerFailed,
     PeerUnreachable,
@@ -234,7 +234,7 @@ class FileRepairer:
                     "restore the cluster from a snapshot (see docs/disaster-recovery.md)"
                 )
                 hosted.mark_unrepairable()
-                return self._env.tasks.fail(NoSoundCopy(reason=reason))
+                return self._env.tasks.fail(NoIntactCopy(reason=reason))
             reason = "; ".join(map(str, refusals))
             if reason != logged_reason:
                 self._env.log_warning(

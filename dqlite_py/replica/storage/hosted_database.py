@@ -46,7 +46,7 @@ from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
-from dqlite_py.sqlite.user.integrity import database_problems
+from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")

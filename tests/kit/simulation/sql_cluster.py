@@ -15,7 +15,7 @@ from dqlite_py.session.values import encode_parameters_into
 from dqlite_py.sql.keyspace import KeyspaceTables
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sql.service import SqlService
-from dqlite_py.sqlite.user.statements import Parameters
+from dqlite_py.user_sql.statements import Parameters
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 
 NAME = "app"

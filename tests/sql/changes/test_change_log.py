@@ -13,10 +13,10 @@ import pytest
 
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
+from dqlite_py.user_sql import change_log
+from dqlite_py.user_sql.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.statements import StatementError, StatementRunner
 from tests.sql.changes.feed_copy import apply_changes
 
 

@@ -15,8 +15,8 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.sqlite.user.function_costs import TOKEN_PATTERN, tokenize
-from dqlite_py.sqlite.user.parameters import intern_strings
+from dqlite_py.user_sql.function_costs import TOKEN_PATTERN, tokenize
+from dqlite_py.user_sql.parameters import intern_strings
 
 MAX_MATCHES_PER_ROW: Final = 20_000  # in one row: three seconds for snippet()
 _MAX_COPIED_BYTES: Final = 1 << 34  # both functions copy their whole result for each match

@@ -16,12 +16,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import isqrt
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.sqlite.user.parameters import (
-    intern_strings,
-)
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext.lexer import COMMENT, IDENTIFIER_CHARACTER, QUOTED
 from dqlite_py.sqltext.parameters import VARIABLE, ParameterNumbering
+from dqlite_py.user_sql.parameters import (
+    intern_strings,
+)
 
 MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value

@@ -15,7 +15,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from dqlite_py.sqlite.user.function_costs import tokenize
+from dqlite_py.user_sql.function_costs import tokenize
 
 MAX_STATEMENT_DEPTH: Final = 6000
 MAX_SCHEMA_DEPTH: Final = 9000

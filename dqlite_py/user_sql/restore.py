@@ -26,14 +26,14 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
-from dqlite_py.sqlite.user import btrees, reindex
-from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
-from dqlite_py.sqlite.user.btrees import BTree, Connection, SchemaRow
-from dqlite_py.sqlite.user.function_costs import schema_text_bytes
-from dqlite_py.sqlite.user.integrity import table_problems
-from dqlite_py.sqlite.user.parameters import intern_strings
-from dqlite_py.sqlite.user.statements import StatementError
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.user_sql import btrees, reindex
+from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.user_sql.btrees import BTree, Connection, SchemaRow
+from dqlite_py.user_sql.function_costs import schema_text_bytes
+from dqlite_py.user_sql.integrity import table_problems
+from dqlite_py.user_sql.parameters import intern_strings
+from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
 
 SQLITE_BUSY: Final = apsw.SQLITE_BUSY

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.sqlite.user.django_functions import FunctionContext
-from dqlite_py.sqlite.user.function_costs import value_size_bytes
+from dqlite_py.user_sql.django_functions import FunctionContext
+from dqlite_py.user_sql.function_costs import value_size_bytes
 
 # The largest product of the two argument sizes that is passed to SQLite's own function. It takes
 # about a second.

@@ -9,7 +9,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.extensions import Mismatch, extensions_of, module_names
-from dqlite_py.sqlite.user.nesting import mentions_name
+from dqlite_py.user_sql.nesting import mentions_name
 
 _TABLES: Final = "SELECT name, sql, rootpage FROM main.sqlite_schema WHERE type = 'table'"
 _TABLE_IS_FIRST: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)

@@ -26,15 +26,15 @@ import apsw
 from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import extensions_of
-from dqlite_py.sqlite.user.programs import (
+from dqlite_py.sqlite.writers import schema_source
+from dqlite_py.sqltext import quote_identifier
+from dqlite_py.user_sql.programs import (
     COMPILE_ERRORS,
     INLINE_FUNCTIONS,
     OPEN_OPCODES,
     ProgramReader,
     list_instructions,
 )
-from dqlite_py.sqlite.writers import schema_source
-from dqlite_py.sqltext import quote_identifier
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 

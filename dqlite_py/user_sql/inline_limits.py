@@ -10,8 +10,8 @@ from typing import Final, NoReturn, Protocol
 
 import apsw
 
-from dqlite_py.sqlite.user import bounded_functions
-from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE, ConnectionState, ConnectionStateEmulator
+from dqlite_py.user_sql import bounded_functions
+from dqlite_py.user_sql.connection_state import DATA_VERSION_TABLE, ConnectionState, ConnectionStateEmulator
 
 PROGRESS_CHECK_STEPS: Final = 1000  # SQLite VM steps between two checks of the clock
 MAX_PROGRESS_CHECKS: Final = 11  # half a millisecond, unless a step is slow

@@ -16,9 +16,9 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.extensions import extensions_of
-from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext.callees import BUILT_IN_COLLATIONS
+from dqlite_py.user_sql.connection_state import DATA_VERSION_TABLE
 
 MAX_NAME_BYTES: Final = 255  # SQLite's limit for a function
 MAX_INSTRUCTIONS: Final = 10_000  # listing these takes about 15 ms

@@ -17,20 +17,21 @@ import apsw
 
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.readers import run_in_read_transaction
-from dqlite_py.sqlite.user import django_functions
-from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
-from dqlite_py.sqlite.user.client_functions import CallFailed, Kind, Method, Registration, define_function, is_built_in
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.sqlite.user.statements import (
+from dqlite_py.sqltext.callees import BUILT_IN_COLLATIONS
+from dqlite_py.user_sql import django_functions
+from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.user_sql.client_functions import CallFailed, Kind, Method, Registration, define_function, is_built_in
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
+from dqlite_py.user_sql.statements import (
     DirectQueryResult,
     Parameters,
     Row,
     StatementError,
     StatementRunner,
     fetch_direct_result,
+    never_late,
 )
-from dqlite_py.sqltext.callees import BUILT_IN_COLLATIONS
 
 
 class AppFunctions:
@@ -55,7 +56,7 @@ class AppFunctions:
         def query(connection: apsw.Connection) -> DirectQueryResult | None:
             with self._installed_on(connection) as remaining:
                 runner = StatementRunner(
-                    connection, is_late=bool, max_result_bytes=0, state=state, registered=remaining
+                    connection, is_late=never_late, max_result_bytes=0, state=state, registered=remaining
                 )
                 return _collect(runner, sql, parameters)
 

@@ -23,13 +23,13 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.supervisor import roll_back_transaction
-from dqlite_py.sqlite.user import bounded_functions
-from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
-from dqlite_py.sqlite.user.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
-from dqlite_py.sqlite.user.statements import StatementError
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext import callees
 from dqlite_py.sqltext.callees import Callee
+from dqlite_py.user_sql import bounded_functions
+from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.user_sql.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
+from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.checksums import DamagedPageError
 
 MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install

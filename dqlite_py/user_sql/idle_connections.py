@@ -6,7 +6,7 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.sqlite.user.authorizer import Authorizer
+from dqlite_py.user_sql.authorizer import Authorizer
 
 _MAX_STATEMENT_CACHE_BYTES: Final = 96 << 10
 

@@ -9,10 +9,10 @@ import apsw
 
 from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
-from dqlite_py.sqlite.user import fts_snippets
-from dqlite_py.sqlite.user.bounded_functions import LinearTimeStringFunctions
-from dqlite_py.sqlite.user.django_functions import FunctionContext
-from dqlite_py.sqlite.user.function_costs import (
+from dqlite_py.user_sql import fts_snippets
+from dqlite_py.user_sql.bounded_functions import LinearTimeStringFunctions
+from dqlite_py.user_sql.django_functions import FunctionContext
+from dqlite_py.user_sql.function_costs import (
     DEFAULT_LIMITS,
     MAX_PATTERN_BYTES,
     MAX_VALUE_BYTES,
@@ -23,8 +23,8 @@ from dqlite_py.sqlite.user.function_costs import (
     schema_text_bytes,
     value_size_bytes,
 )
-from dqlite_py.sqlite.user.nesting import SchemaDepthAnalyzer
-from dqlite_py.sqlite.user.table_access import TableAccess
+from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer
+from dqlite_py.user_sql.table_access import TableAccess
 
 _LENGTH: Final = apsw.SQLITE_LIMIT_LENGTH
 _PATTERN_LENGTH: Final = apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH

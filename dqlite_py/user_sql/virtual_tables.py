@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 
 import apsw
 
-from dqlite_py.sqlite.user.statements import Row, Value
+from dqlite_py.user_sql.statements import Row, Value
 
 _EQ, _LT, _LE = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_LT, apsw.SQLITE_INDEX_CONSTRAINT_LE)
 _GE, _GT, _GLOB = (apsw.SQLITE_INDEX_CONSTRAINT_GE, apsw.SQLITE_INDEX_CONSTRAINT_GT, apsw.SQLITE_INDEX_CONSTRAINT_GLOB)

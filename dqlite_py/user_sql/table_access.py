@@ -13,9 +13,9 @@ from typing import Final, TypeAlias
 
 import apsw
 
-from dqlite_py.sqlite.user.function_costs import CostlyCalls
-from dqlite_py.sqlite.user.programs import Program
 from dqlite_py.sqltext import fold_case
+from dqlite_py.user_sql.function_costs import CostlyCalls
+from dqlite_py.user_sql.programs import Program
 
 TableSet: TypeAlias = frozenset[str] | None
 """A set of lower-case table names, or None for all tables."""

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.function_costs import SchemaFunctionCosts, possibly_costly_schema_objects
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.user_sql.authorizer import Authorizer
+from dqlite_py.user_sql.function_costs import SchemaFunctionCosts, possibly_costly_schema_objects
 
 STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.user.virtual_tables import VirtualTableSource
+from dqlite_py.user_sql.virtual_tables import VirtualTableSource
 
 # After these tokens, no operator binds to only a part of the following expression.
 _BEFORE: Final = frozenset(("where", "on", "and", "or", "not", "between", "(", ",", "=", "<"))

@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 import msgpack
 
-from dqlite_py.sqlite.user.extension_guard import extension_backing_tables
-from dqlite_py.sqlite.user.main_tables import list_main_tables
 from dqlite_py.sqltext import analyze, quote_identifier
+from dqlite_py.user_sql.extension_guard import extension_backing_tables
+from dqlite_py.user_sql.main_tables import list_main_tables
 
 DEFAULT_RETENTION_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
 MIN_RETENTION_BYTES: Final = 1 << 20

@@ -15,19 +15,19 @@ from typing import Any, Final, Protocol
 import apsw
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.user import django_functions
-from dqlite_py.sqlite.user.change_log import RETENTION_QUERY, ChangeLog
-from dqlite_py.sqlite.user.connection_limits import ConnectionLimits
-from dqlite_py.sqlite.user.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
-from dqlite_py.sqlite.user.extension_guard import ExtensionGuard
-from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
-from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
-from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
-from dqlite_py.sqlite.user.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.sqlite.user.reindex import SchemaCache
-from dqlite_py.sqlite.user.schema_identity import SchemaHasher
-from dqlite_py.sqlite.user.table_access import MAX_CACHED_STATEMENTS, TableAccess
 from dqlite_py.sqlite.writers import is_private
+from dqlite_py.user_sql import django_functions
+from dqlite_py.user_sql.change_log import RETENTION_QUERY, ChangeLog
+from dqlite_py.user_sql.connection_limits import ConnectionLimits
+from dqlite_py.user_sql.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
+from dqlite_py.user_sql.extension_guard import ExtensionGuard
+from dqlite_py.user_sql.function_costs import MAX_VALUE_BYTES
+from dqlite_py.user_sql.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
+from dqlite_py.user_sql.nesting import MAX_NESTED_WRITES
+from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
+from dqlite_py.user_sql.reindex import SchemaCache
+from dqlite_py.user_sql.schema_identity import SchemaHasher
+from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, TableAccess
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
 # Marks users' statements in apsw's cache; see ``Authorizer``.

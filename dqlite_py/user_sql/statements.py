@@ -20,7 +20,8 @@ from dqlite_py.sqlite.supervisor import (
     SupervisedStatement,
     roll_back_transaction,
 )
-from dqlite_py.sqlite.user.authorizer import (
+from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
+from dqlite_py.user_sql.authorizer import (
     NO_SAVEPOINTS_MESSAGE,
     SERVER_TABLE_PREFIX,
     SQLITE_TABLE_PREFIX,
@@ -29,23 +30,22 @@ from dqlite_py.sqlite.user.authorizer import (
     hide_server_tables,
     rewrite_for_replication,
 )
-from dqlite_py.sqlite.user.columns import (
+from dqlite_py.user_sql.columns import (
     DESCRIBE_PREFIX,
     describe_cursor,
     describe_statement,
     names_and_types,
     refresh_schema_for_pragma,
 )
-from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.fts_snippets import remove_match_count_checks
-from dqlite_py.sqlite.user.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
-from dqlite_py.sqlite.user.integrity import is_structure_sound
-from dqlite_py.sqlite.user.main_tables import list_main_tables
-from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
-from dqlite_py.sqlite.user.parameters import PositionalStatement
-from dqlite_py.sqlite.user.programs import RegisteredNames
-from dqlite_py.sqlite.user.table_access import NO_TABLES, TableAccess, TableSet
-from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.fts_snippets import remove_match_count_checks
+from dqlite_py.user_sql.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
+from dqlite_py.user_sql.integrity import is_structure_sound
+from dqlite_py.user_sql.main_tables import list_main_tables
+from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
+from dqlite_py.user_sql.parameters import PositionalStatement
+from dqlite_py.user_sql.programs import RegisteredNames
+from dqlite_py.user_sql.table_access import NO_TABLES, TableAccess, TableSet
 from dqlite_py.vfs.checksums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -131,6 +131,11 @@ class ExecutionResult:
     last_insert_rowid: int = 0
     may_have_written: bool = False
     written_tables: TableSet = NO_TABLES  # may include more than were really changed
+
+
+def never_late() -> bool:
+    """Return False. This is ``is_late`` for work without a time limit."""
+    return False
 
 
 class StatementRunner:
