@@ -56,7 +56,6 @@ def _unsupported(name: str, instead: str) -> Callable[..., Never]:
 
 
 _OMITTED: Final[Any] = object()
-_USE_BACKUP_HINT = "copy the database into a sqlite3 connection with backup(), and use that"
 _PER_SERVER_HINT = "SQLite runs on the servers, which control its options"
 
 
