@@ -43,6 +43,14 @@ class Transaction:
     is_suspended: bool = False  # the model's connection does not have this transaction's state
 
 
+def _may_have_written(step, outcome):
+    """Return whether a step may have left changes. A write that fails at run time can keep a part of them."""
+    if step.kind not in WRITE_KINDS or outcome.error == SQLITE_READONLY:
+        return False
+    is_constraint = bool(outcome.error) and outcome.error_class == "IntegrityError"
+    return not outcome.error or is_constraint or step.kind in ("script", "many")
+
+
 class Oracle:
     def __init__(self, program, path, tally):
         self._path, self._tally, self._interface = path, tally, program.interface
@@ -217,10 +225,7 @@ class Oracle:
     def _bring_up_to_date(self, model, step, found):
         """Run the transaction again on the latest state, if the step needs that state."""
         transaction = self._transactions[model]
-        # A write that fails may keep a part of its changes.
-        has_effect = any(
-            one.kind in WRITE_KINDS and seen.error != SQLITE_READONLY for one, seen, _ in transaction.history
-        )
+        has_effect = any(_may_have_written(one, seen) for one, seen, _ in transaction.history)
         ends = step.kind == "commit" or (step.kind == "script" and self._interface != "hrana")
         if (ends and model.settings.level != "ALWAYS") or step.kind in ("commit", "savepoint"):
             is_needed = transaction.is_suspended and has_effect
