@@ -8,6 +8,7 @@ all its steps must give the same results there.
 from __future__ import annotations
 
 import re
+import sqlite3
 from dataclasses import dataclass, field
 
 from tests.session.interleaving.accepted import Accepted
@@ -47,7 +48,7 @@ def _may_have_written(step, outcome):
     """Return whether a step may have left changes. A write that fails at run time can keep a part of them."""
     if step.kind not in WRITE_KINDS or outcome.error == SQLITE_READONLY:
         return False
-    is_constraint = bool(outcome.error) and outcome.error_class == "IntegrityError"
+    is_constraint = isinstance(outcome.error, int) and outcome.error & 0xFF == sqlite3.SQLITE_CONSTRAINT
     return not outcome.error or is_constraint or step.kind in ("script", "many")
 
 
