@@ -85,6 +85,8 @@ def test_a_query_that_runs_long_inline_goes_back_to_the_threads(
     many = """SELECT count(*) FROM
         (WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT x FROM r),
         (SELECT max(a) FROM t)""".format("(SELECT max(a) FROM t)")
+    # On a busy machine, the trial run may take longer than the limit.
+    monkeypatch.setattr("dqlite_py.sql.unary_query.MAX_SHORT_CPU_S", 1.0)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

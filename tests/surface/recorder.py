@@ -116,10 +116,10 @@ def _listen_to_grpc(recorder: Recorder) -> None:
             recorder.record_message(self.path, RESPONSE, whole)
         respond(self, response)
 
-    def ending(self: Any, code: Code, text: str) -> None:
+    def ending(self: Any, code: Code, text: str, reason: str = "") -> None:
         if not self.ended:
             recorder.record_status(code, text)
-        end(self, code, text)
+        end(self, code, text, reason)
 
     serving.__init__ = beginning
     call._send = sending
