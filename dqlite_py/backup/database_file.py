@@ -137,7 +137,7 @@ def writable_schema_pragma(sql: str) -> Pragma | None:
 
 def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], bool]) -> None:
     if (pragma := writable_schema_pragma(sql)) is not None:
-        connection.execute(f"PRAGMA writable_schema={pragma.is_on:d}")
+        connection.pragma("writable_schema", pragma.value)  # RESET also reloads the schema
         _load_schema(connection)
         return
     tokens_max = STATEMENT_SUPERVISOR.budget_bytes // _TOKEN_BYTES

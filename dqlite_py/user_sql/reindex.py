@@ -339,8 +339,10 @@ class SchemaCache:
         different results in different versions. Such a query must run on the leader, which rebuilds
         wrong indexes for its own version.
         """
-        if not self._unverified_root_pages or sqltext.analyze(sql).first_word in {"PRAGMA", "EXPLAIN"}:
+        if not self._unverified_root_pages:
             return False
+        if (analysis := sqltext.analyze(sql)).first_word in {"PRAGMA", "EXPLAIN"}:  # compiling a pragma may run it
+            return analysis.pragma is not None and analysis.pragma.name.endswith("_check")
         try:
             plan = list_instructions(session, sql, parameters)
             return any(row[1] in OPEN_OPCODES and row[3] in self._unverified_root_pages for row in plan)
