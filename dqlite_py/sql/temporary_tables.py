@@ -237,6 +237,8 @@ class TransactionTemporaries:
         """(on the writer thread) Find out what a request has changed, for ``add_to_response``."""
         if self._database is None:
             return
+        if self._report is not None:  # the request has started again with callbacks, so that report is never sent
+            self._reported_schema = None
         self._report = self._copy = None
         if not self._database.writer.connection.in_transaction:
             return

@@ -211,9 +211,8 @@ class HttpScriptRunner:
             elif (error := await self._run_control(step.sql, len(self._buffered) + 1)) is None:
                 self._buffer_result(pb.Result())
             if error is not None:
-                if session.state is State.IDLE:  # by OR ROLLBACK or RAISE(ROLLBACK)
-                    self._replace_successes(pb.Result(), spares_queries=True)
-                elif not session.has_usable_transaction:
+                # After OR ROLLBACK or RAISE(ROLLBACK), the earlier results stay SQLite's, as after ROLLBACK.
+                if not (session.state is State.IDLE or session.has_usable_transaction):
                     raise _Aborted(error)
                 await self._buffer_error(error)
         if session.in_transaction:
@@ -334,11 +333,10 @@ class HttpScriptRunner:
     def _fail_buffered(self, message: str) -> None:
         self._replace_successes(script_parser.statement_error(message, SQLITE_ABORT))
 
-    def _replace_successes(self, outcome: pb.Result | pb.StatementError, *, spares_queries: bool = False) -> None:
+    def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
         """Replace the buffered results of successful statements, because their transaction was rolled back."""
         for at, buffered in enumerate(self._buffered):
-            result = buffered.outcome
-            if isinstance(result, pb.Result) and not (spares_queries and result.columns and not result.total_changes):
+            if isinstance(buffered.outcome, pb.Result):
                 self._buffered[at] = buffered._replace(outcome=outcome)
 
     async def _flush_buffered(self) -> None:

@@ -132,8 +132,6 @@ class Model:
             if atomic:
                 pass
             elif not self.connection.in_transaction:
-                if "error" in expected and self._first_open is not None:
-                    self._replace_successes({})
                 self._begin_failed = statement.verb == "BEGIN"
                 self._first_open = None
                 self.commits.append((number, self.connection.serialize()))
