@@ -222,8 +222,8 @@ def test_a_script_is_batched_although_the_connection_has_a_function(shared_url, 
 @pytest.mark.process
 def test_a_write_that_calls_a_function_renews_the_copy_of_the_temporary_tables(shared_url):
     with closing(dqlite_py.connect(shared_url)) as connection:
-        connection.create_function("own", 0, lambda: "computed by the client")
         connection.execute("CREATE TEMP TABLE memo (a)")
+        connection.create_function("own", 0, lambda: "computed by the client")  # not installed on the leader yet
         connection.execute("INSERT INTO memo VALUES (own())")
         connection.commit()
         assert b"computed by the client" in connection.session.temporary_tables.copy.image
