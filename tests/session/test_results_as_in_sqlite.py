@@ -12,6 +12,8 @@ from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.transaction import ClientTransaction, ReadSet, are_equivalent
 from dqlite_py.session.transport import EXECUTE_RPC, CallFailed, run_blocking
+from harness.processes import Cluster
+from harness.products import Dqlite
 
 COUNTERS = "SELECT changes(), total_changes(), last_insert_rowid()"
 
@@ -220,13 +222,19 @@ def test_a_script_is_batched_although_the_connection_has_a_function(shared_url, 
 
 
 @pytest.mark.process
-def test_a_write_that_calls_a_function_renews_the_copy_of_the_temporary_tables(shared_url):
-    with closing(dqlite_py.connect(shared_url)) as connection:
-        connection.execute("CREATE TEMP TABLE memo (a)")
-        connection.create_function("own", 0, lambda: "computed by the client")  # not installed on the leader yet
-        connection.execute("INSERT INTO memo VALUES (own())")
-        connection.commit()
-        assert b"computed by the client" in connection.session.temporary_tables.copy.image
+def test_temporary_tables_survive_a_failover_after_a_statement_has_started_again_with_callbacks():
+    with Cluster(Dqlite(), 3) as cluster:
+        cluster.start()
+        url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
+        with closing(dqlite_py.connect(url, isolation_level="IMMEDIATE")) as connection:
+            connection.create_function("own", 0, int)
+            connection.execute("CREATE TEMP TABLE memo (a)")
+            assert attempt(connection, "SELECT * FROM missing") == "no such table: missing"
+            cluster.move_leader_to(cluster.members[1])
+            connection.execute("INSERT INTO memo VALUES (1)")
+            connection.commit()
+            cluster.move_leader_to(cluster.members[2])
+            assert attempt(connection, "SELECT * FROM memo") == [(1,)]
 
 
 def response(*values, **counters):
