@@ -7,7 +7,7 @@ from typing import Final
 
 
 class State(Enum):
-    """What has become of a session's latest transaction."""
+    """The state of a session's latest transaction."""
 
     IDLE = auto()
     READING = auto()  # after a plain BEGIN; queries use a snapshot, and no lock is held
