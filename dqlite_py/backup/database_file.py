@@ -13,8 +13,9 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext import Pragma, analyze
 from dqlite_py.user_sql.authorizer import MAX_STATEMENT_BYTES, Authorizer
+from dqlite_py.user_sql.connection_limits import MAX_VALUE_BYTES, schema_text_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.function_costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
+from dqlite_py.user_sql.nesting import TOKEN_PATTERN
 from dqlite_py.user_sql.statements import SQLITE_ERROR, StatementError, StatementRunner
 
 T = TypeVar("T")
@@ -161,7 +162,7 @@ def _load_schema(connection: apsw.Connection) -> None:
     checked them.
     """
     guard = Authorizer.for_connection(connection)
-    guard.limits.supervise_internal_work(None)
+    execution = STATEMENT_SUPERVISOR.start(connection, None)
     try:
         if schema_text_bytes(connection) > STATEMENT_SUPERVISOR.max_schema_bytes:
             raise _too_big(f"the schema is larger than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB")
@@ -169,7 +170,7 @@ def _load_schema(connection: apsw.Connection) -> None:
     except MemoryError:
         raise _too_big("the schema needs too much memory") from None
     finally:
-        guard.limits.end()
+        STATEMENT_SUPERVISOR.finish(execution)
     if guard.limits.too_deep_objects:
         raise _too_big("the views, triggers or generated columns are nested too deeply")
 

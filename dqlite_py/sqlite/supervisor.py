@@ -8,23 +8,17 @@ There are no locks: each shared operation is a single attribute access or a sing
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable
-from contextlib import closing
 from enum import Enum, auto
-from functools import cache
 from typing import Final, Protocol, TypeVar
 
 import apsw
 
-from dqlite_py.errors import InvariantBroken, StatementFailed
+from dqlite_py.errors import StatementFailed
 
 T = TypeVar("T")
 
 DEFAULT_SQL_MEMORY_BYTES: Final = 256 << 20
-_SEARCHED_INTS: Final = 96  # at the start of SQLite's connection structure, which has about 200
-_STOPPED_LIMITS: Final = (apsw.SQLITE_LIMIT_LENGTH, apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH)
-_STOPPED_LENGTH: Final = 30  # the lowest length limit that SQLite supports
 
 
 class OutOfMemory(StatementFailed):
@@ -51,48 +45,14 @@ class StatementDeadline(Protocol):
         """Return how many new memory pages the statement's thread has touched so far."""
 
 
-@cache
-def _limits_offset() -> int:
-    """Return the byte offset of the array of run-time limits in SQLite's C connection structure.
-
-    With this offset, another thread can lower the limits of a running statement.
-    ``Connection.limit`` cannot, because it needs the mutex that the statement holds. The offset is
-    found by setting distinctive limits on a temporary connection and searching for them.
-    """
-    marks = {
-        apsw.SQLITE_LIMIT_LENGTH: 7_654_321,
-        apsw.SQLITE_LIMIT_SQL_LENGTH: 1_234_567,
-        apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 4_321,
-    }
-    with closing(apsw.Connection(":memory:")) as connection:
-        for limit, mark in marks.items():
-            connection.limit(limit, mark)
-        words = (ctypes.c_int * _SEARCHED_INTS).from_address(connection.sqlite3_pointer())
-        for start in range(_SEARCHED_INTS - max(marks)):
-            if all(words[start + limit] == mark for limit, mark in marks.items()):
-                return start * ctypes.sizeof(ctypes.c_int)
-    raise InvariantBroken(detail="cannot locate the run-time limits in this version of SQLite")
-
-
 class SupervisedStatement:
     """A running user statement that another thread can stop if it uses too much time or memory."""
 
-    __slots__ = (
-        "_address",
-        "_connection",
-        "_is_active",
-        "_is_stopping",
-        "_saved_limits",
-        "deadline",
-        "start_bytes",
-        "stop_reason",
-    )
+    __slots__ = ("_connection", "_is_active", "_is_stopping", "deadline", "start_bytes", "stop_reason")
 
     def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None) -> None:
         self._connection = connection
-        self._address = connection.sqlite3_pointer() + _limits_offset()
         self._is_active, self._is_stopping = True, False
-        self._saved_limits = [*map(connection.limit, _STOPPED_LIMITS)]
         self.deadline = deadline
         self.start_bytes = apsw.memory_used()
         self.stop_reason: StopReason | None = None
@@ -101,17 +61,13 @@ class SupervisedStatement:
         """End the statement as soon as SQLite allows. Only the watchdog thread calls this.
 
         SQLite checks for an interrupt only at jumps in its bytecode, and evaluating an expression
-        involves none. This method therefore also lowers the connection's length limits, so that the
-        next function that returns a text or a blob fails. Call it repeatedly, because SQLite
-        ignores an interrupt that arrives before the statement's first step.
+        involves none. Call this repeatedly, because SQLite ignores an interrupt that arrives before
+        the statement's first step.
         """
         self._is_stopping = True
         try:
             if self._is_active:
                 self.stop_reason = self.stop_reason or reason
-                limits = self._limits()
-                for limit in _STOPPED_LIMITS:
-                    limits[limit] = _STOPPED_LENGTH
                 self._connection.interrupt()
         finally:
             self._is_stopping = False
@@ -122,21 +78,11 @@ class SupervisedStatement:
         return self.stop_reason is not None or self._connection.is_interrupted
 
     def finish(self) -> None:
-        """End supervision of the statement, and restore the limits that ``stop`` lowered.
-
-        Later calls of ``stop`` do nothing.
-        """
+        """End supervision of the statement. Later calls of ``stop`` do nothing."""
         # ``stop`` sets its flag before it reads this one, so one of the two threads sees the other.
         self._is_active = False
         while self._is_stopping:
             apsw.sleep(1)
-        if self.stop_reason is not None and self._saved_limits:
-            for limit, value in zip(_STOPPED_LIMITS, self._saved_limits, strict=True):
-                self._connection.limit(limit, value)
-            self._saved_limits = []
-
-    def _limits(self) -> ctypes.Array[ctypes.c_int]:
-        return (ctypes.c_int * (max(_STOPPED_LIMITS) + 1)).from_address(self._address)
 
 
 class StatementSupervisor:

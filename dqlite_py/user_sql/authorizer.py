@@ -18,11 +18,10 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.user_sql import django_functions
 from dqlite_py.user_sql.change_log import RETENTION_QUERY, ChangeLog
-from dqlite_py.user_sql.connection_limits import ConnectionLimits
+from dqlite_py.user_sql.connection_limits import MAX_VALUE_BYTES, ConnectionLimits
 from dqlite_py.user_sql.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
 from dqlite_py.user_sql.extension_guard import ExtensionGuard
-from dqlite_py.user_sql.function_costs import MAX_VALUE_BYTES
-from dqlite_py.user_sql.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
+from dqlite_py.user_sql.inline_limits import MAX_INLINE_CALLS, NON_INLINE_PRAGMAS, InlineLimits
 from dqlite_py.user_sql.nesting import MAX_NESTED_WRITES
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.user_sql.reindex import SchemaCache
@@ -80,11 +79,10 @@ _TEMPORARIES: Final = (
     "a connection: use WITH, a regular table that you drop afterwards, a libSQL client, "
     "or the Python driver 0.3.0 or newer"
 )
-_TABLE_DEFINITIONS: Final = (apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_TEMP_TABLE, apsw.SQLITE_ALTER_TABLE)
-_STORED_STATEMENTS: Final = (
-    apsw.SQLITE_CREATE_TEMP_TRIGGER, apsw.SQLITE_CREATE_TEMP_VIEW, apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_VIEW,
+_DEFINITIONS: Final = (
+    apsw.SQLITE_ALTER_TABLE, apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_TEMP_TABLE, apsw.SQLITE_CREATE_TEMP_TRIGGER,
+    apsw.SQLITE_CREATE_TEMP_VIEW, apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_VIEW, apsw.SQLITE_CREATE_VTABLE,
 )  # fmt: skip
-_DEFINITIONS: Final = (*_TABLE_DEFINITIONS, *_STORED_STATEMENTS, apsw.SQLITE_CREATE_VTABLE)
 
 
 # Tuning pragmas have no effect, because the operator tunes the server. As in SQLite, those in the
@@ -230,12 +228,12 @@ class Authorizer:
         self.table_access = TableAccess()  # of the running or the last statement
         self._schema = SchemaCache(self.schema_hash)
         self._parameters: Any = ()
-        self._writes = 0  # write operations seen while compiling the statement
+        self._writes = self._calls = 0  # write operations and function calls seen while compiling the statement
         self._joins_server_table: bool | None = None  # None until SQLite compiles the statement
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
         self.extensions = ExtensionGuard(connection)
-        self.limits = ConnectionLimits(connection, self)
+        self.limits = ConnectionLimits(connection)
         self.enabled = False
         self.call_count = 0  # authorizer calls for users' statements
         self.allows_savepoints = False  # whether users may create and release savepoints
@@ -247,7 +245,7 @@ class Authorizer:
 
     def begin(self, text: str, parameters: Any) -> None:
         """Enable authorization for a user's statement, which may already be compiled and cached."""
-        cache, self._writes, self._joins_server_table = self._access_cache, 0, None
+        cache, self._writes, self._calls, self._joins_server_table = self._access_cache, 0, 0, None
         self.table_access = cache.pop(text) if text in cache else TableAccess()
         if len(text) <= _MAX_CACHED_SQL_BYTES:  # SQLite compiles longer ones every time
             cache[text] = self.table_access
@@ -406,6 +404,16 @@ class Authorizer:
         return self._schema.has_virtual_tables
 
     @property
+    def may_use_cached_program(self) -> bool:
+        """Whether the current statement may come from the statement cache.
+
+        SQLite recompiles a stale statement after the size of its rows has been checked, perhaps with
+        other views. That matters only if the schema has long literals.
+        """
+        current = self._schema.token, self.state.settings
+        return not self.limits.literal_bytes or self.table_access.compiled_for == current
+
+    @property
     def may_keep_uncounted_rows(self) -> bool:
         """Whether a trigger of the current statement may stop under FAIL, and keep rows that no counter includes."""
         return self.table_access.has_trigger_writes and (self._schema.mentions_fail or "fail" in self.sql.lower())
@@ -464,6 +472,9 @@ class Authorizer:
             if self._writes > MAX_NESTED_WRITES:
                 return "the statement involves too many triggers and foreign key actions"
         if operation == apsw.SQLITE_FUNCTION:
+            self._calls += 1
+            if self.inline_limits is not None and self._calls > MAX_INLINE_CALLS:
+                return "this query must run on a thread"
             return f"{second}() is not available" if second.lower() in _DENIED_FUNCTIONS else ""
         if operation == apsw.SQLITE_PRAGMA:
             name, argument = first.lower(), second.lower()
@@ -512,8 +523,7 @@ class Authorizer:
         if (new_name := self._new_name(operation, name)) in BUILT_IN_TABLE_NAMES:
             return f"a temporary object cannot be named {new_name}, because the server uses that built-in table"
         # SQLite trusts the temporary schema, so it does not refuse these functions as in the main one.
-        denied = _DENIED_FUNCTIONS | ({"snippet", "highlight"} if operation in _STORED_STATEMENTS else set())
-        called = (word for word, following in pairwise(self._words()) if following == "(" and word in denied)
+        called = (word for word, after in pairwise(self._words()) if after == "(" and word in _DENIED_FUNCTIONS)
         return next((f"{word}() is not available in the definition of a temporary object" for word in called), "")
 
 

@@ -26,7 +26,6 @@ from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext import callees
 from dqlite_py.sqltext.callees import Callee
-from dqlite_py.user_sql import bounded_functions
 from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
 from dqlite_py.user_sql.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
 from dqlite_py.user_sql.statements import StatementError
@@ -338,8 +337,6 @@ class ClientFunctions:
             define_function(
                 connection, registration, argument_count, partial(self._call_function, registration), self._new_instance
             )
-        if registration.argument_count in {-1, bounded_functions.ARGUMENT_COUNTS.get(callee.name)}:
-            self._authorizer.limits.functions.installed |= {callee.name}  # or it would displace the client's
 
     # --- called by SQLite -------------------------------------------------------------------------
     def _is_server_statement(self, registration: Registration) -> bool:

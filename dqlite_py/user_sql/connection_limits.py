@@ -1,168 +1,68 @@
-"""The limits of one user statement: applied to its connection before it runs, lifted afterwards."""
+"""The memory limits of one connection: the size and depth of its schema, its constants and its caches."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import apsw
 
 from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
-from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
-from dqlite_py.user_sql import fts_snippets
-from dqlite_py.user_sql.bounded_functions import LinearTimeStringFunctions
-from dqlite_py.user_sql.django_functions import FunctionContext
-from dqlite_py.user_sql.function_costs import (
-    DEFAULT_LIMITS,
-    MAX_PATTERN_BYTES,
-    MAX_VALUE_BYTES,
-    CostlyCalls,
-    SchemaFunctionCosts,
-    longest_token_bytes,
-    possibly_costly_schema_objects,
-    schema_text_bytes,
-    value_size_bytes,
-)
-from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer
-from dqlite_py.user_sql.table_access import TableAccess
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.sqlite.writers import schema_source
+from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer, tokenize
 
-_LENGTH: Final = apsw.SQLITE_LIMIT_LENGTH
-_PATTERN_LENGTH: Final = apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH
+MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 _MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20  # per connection
 # Measuring the cached programs is slow, so it is done only when they may have grown by this much.
 _MAX_UNMEASURED_BYTES: Final = 512 << 10
 _COMPILATION_BYTES: Final = 8 << 10  # the assumed minimum, because other threads also free memory
+# A literal in a shorter text is small enough for every column of a row.
+_LONG_TEXT_BYTES: Final = 8 << 10
+# The objects of a schema that can have long literals or deep nesting.
+_SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
+    CAST(sql AS BLOB) FROM {{}} WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
+    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'"""  # noqa: S608
 
 
 class ConnectionLimits:
-    """Applies the resource limits of user statements to one connection, one statement at a time."""
+    """The facts from which the memory limits of one connection's statements are derived."""
 
-    def __init__(self, connection: apsw.Connection, caller: FunctionContext) -> None:
+    def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self.functions = LinearTimeStringFunctions(connection, caller)
-        self._has_snippet_check = False
-        self._schema = SchemaFunctionCosts(())
-        self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
+        self._schema_token: int | None = None  # of the schema that the next four fields describe
         self._schema_text_bytes = 0
-        self._depth = SchemaDepthAnalyzer()
         self.too_deep_objects: frozenset[str] = frozenset()  # tables and views; see ``nesting``
+        self.literal_bytes: dict[str, int] = {}  # the longest literal of each object with a long definition
+        self._literal_bytes_by_text_hash: dict[int, int] = {}
+        self._depth = SchemaDepthAnalyzer()
         self._unmeasured_bytes = 0
-        self._is_restricted = False
-        self.supervised_statement: SupervisedStatement | None = None
-        self.statement_limits = DEFAULT_LIMITS  # of the running or the last statement
 
     def refresh_schema(self, token: int) -> None:
-        """Recompute the limits that the schema imposes on statements, if the schema has changed.
+        """Analyze the schema again if it has changed. ``token`` is a hash of the current schema."""
+        if token == self._schema_token:
+            return
+        self._schema_token = None  # an error below must not leave a half-built cache valid
+        objects = list(self._schema_objects())
+        self.too_deep_objects = self._depth.find_too_deep(objects)
+        long = [(name.lower(), sql) for _, name, _, sql in objects if len(sql) > _LONG_TEXT_BYTES]
+        known = self._literal_bytes_by_text_hash
+        sizes = {hash(sql): known.get(hash(sql)) or _longest_token_bytes(sql) for _, sql in long}
+        self._literal_bytes_by_text_hash = sizes
+        self.literal_bytes = dict(sorted((name, sizes[hash(sql)]) for name, sql in long))
+        self._schema_text_bytes = schema_text_bytes(self._connection)
+        self._schema_token = token
 
-        ``token`` is a hash of the current schema. If the schema calls a built-in function in a way
-        that could take quadratic time, a linear-time replacement is installed.
-        """
-        if token != self._schema_token:
-            objects = list(possibly_costly_schema_objects(self._connection))
-            self._schema = SchemaFunctionCosts(objects, self._schema)
-            self.too_deep_objects = self._depth.find_too_deep(objects)
-            self.functions.install(self._schema.replaced_functions)
-            self._schema_text_bytes = schema_text_bytes(self._connection)
-            self._schema_token = token
+    def _schema_objects(self) -> Iterator[tuple[str, str, str, str]]:
+        rows: Any = self._connection.execute(_SCHEMA_OBJECTS.format(schema_source(self._connection)))
+        for row in rows:
+            kind, name, table, sql = ((part or b"").decode(errors="replace") for part in row)
+            yield kind.lower(), name, table, sql
 
-    def add_snippet_checks(self, sql: str) -> str:
-        """Add a limit on the matches per row to calls of snippet() and highlight() in ``sql``.
-
-        Both FTS5 functions take quadratic time. Call ``refresh_schema`` first.
-        """
-        checked = fts_snippets.add_match_count_checks(sql, self._schema.fts3_fts4_tables)
-        if checked != sql and not self._has_snippet_check:
-            fts_snippets.register_match_limit_function(self._connection)
-            self._has_snippet_check = True
-        return checked
-
-    def begin(
-        self, sql: str, runs: Sequence[Any], table_access: TableAccess, deadline: StatementDeadline | None
-    ) -> bool:
-        """Start enforcing the time, memory and value size limits of the statement ``sql``.
-
-        Returns False if the statement must be compiled again instead of taken from the statement
-        cache. That happens if the schema has slow function calls and has changed since the
-        statement was compiled. The limits depend on which views and triggers the statement uses.
-        SQLite would silently recompile a stale statement after its limits were chosen, perhaps with
-        other views and triggers.
-        """
-        if not table_access.are_costly_calls_known:
-            table_access.costly_calls, table_access.are_costly_calls_known = (CostlyCalls.find_in(sql), True)
-        limits = DEFAULT_LIMITS
-        if (calls := table_access.costly_calls) is not None:
-            for parameters in runs or [()]:
-                limits = limits.merge(calls.limits_for(parameters))
-            self.functions.install(limits.replaced_functions)
-        self.statement_limits = limits
-        self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
-        return not self._schema or table_access.schema_token == self._schema_token
-
-    def supervise_internal_work(self, deadline: StatementDeadline | None) -> SupervisedStatement:
-        """Apply the time and memory limits of user statements to internal SQL, until ``end``.
-
-        This is for work on an untrusted file, as in a restore.
-        """
-        self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
-        return self.supervised_statement
-
-    def lower_length_limits_for_all_tables(self) -> None:
-        """Lower SQLite's length limits so that any index or generated column is quick to compute.
-
-        This is for operations that may evaluate the expressions of every table, such as an
-        integrity check.
-        """
-        table_access = TableAccess()
-        table_access.evaluates_any_table = True
-        self.statement_limits = DEFAULT_LIMITS
-        self.lower_length_limits(table_access)
-
-    def lower_length_limits(self, table_access: TableAccess) -> None:
-        """Lower SQLite's limits on value and LIKE pattern length for a statement about to run.
-
-        The limits keep each function call short, because SQLite cannot interrupt a call. The
-        statement must already be compiled.
-        """
-        if self._schema:
-            table_access.schema_token = self._schema_token
-            self.statement_limits = self._schema.limits_for(
-                self.statement_limits, table_access.object_names, any_table=table_access.evaluates_any_table
-            )
-        limits, self._is_restricted = self.statement_limits, True
-        self._connection.limit(_PATTERN_LENGTH, limits.max_pattern_bytes)
-        if limits.max_value_bytes != MAX_VALUE_BYTES:
-            self._connection.limit(_LENGTH, limits.max_value_bytes)
-
-    def largest_constant_bytes(self, sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
-        """Return the size in bytes of the statement's largest literal or bound parameter.
-
-        Values below ``threshold_bytes`` may be ignored. The caller uses the size to refuse queries
-        whose result rows could be huge. SQLite's heap limit does not catch those: a constant is in
-        the heap only once, even if a row repeats it in many columns.
-        """
-        size_bytes = self.statement_limits.literal_bytes
-        if 4 * len(sql) > threshold_bytes:
-            size_bytes = max(size_bytes, longest_token_bytes(sql))
-        for parameters in runs:
-            for value in parameters.values() if isinstance(parameters, Mapping) else parameters:
-                if isinstance(value, str | bytes) and 4 * len(value) > threshold_bytes:
-                    size_bytes = max(size_bytes, value_size_bytes(value))
-        return size_bytes
-
-    def end(self) -> None:
-        """Stop supervising the statement and restore the default limits. Idempotent."""
-        if self.supervised_statement is not None:
-            STATEMENT_SUPERVISOR.finish(self.supervised_statement)
-            self.supervised_statement = None
-        self.restore_length_limits()
-        self.functions.end_statement()
-
-    def restore_length_limits(self) -> None:
-        """Restore the connection's ordinary length limits."""
-        if self._is_restricted:
-            self._is_restricted = False
-            self._connection.limit(_PATTERN_LENGTH, MAX_PATTERN_BYTES)
-            self._connection.limit(_LENGTH, MAX_VALUE_BYTES)
+    def longest_literal_bytes(self, object_names: Iterable[str]) -> int:
+        """Return the size of the longest literal in the definitions of these objects; 0 if all are short."""
+        sizes = self.literal_bytes
+        return max((sizes.get(name, 0) for name in object_names), default=0) if sizes else 0
 
     def trim_caches(self, compiled_since_bytes: int | None) -> None:
         """Shrink the connection's caches after a statement if they use too much memory.
@@ -194,3 +94,32 @@ class ConnectionLimits:
         """Return the size of the parsed schema, or of its SQL text if that is larger."""
         parsed_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)[0]
         return max(parsed_bytes, self._schema_text_bytes)
+
+
+def largest_constant_bytes(sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
+    """Return the size in bytes of the statement's largest literal or bound parameter.
+
+    Values below ``threshold_bytes`` may be ignored. The caller uses the size to refuse queries
+    whose result rows could be huge. SQLite's heap limit does not catch those: a constant is in
+    the heap only once, even if a row repeats it in many columns.
+    """
+    size_bytes = _longest_token_bytes(sql) if 4 * len(sql) > threshold_bytes else 0
+    for parameters in runs:
+        for value in parameters.values() if isinstance(parameters, Mapping) else parameters:
+            if isinstance(value, str | bytes) and 4 * len(value) > threshold_bytes:
+                size_bytes = max(size_bytes, _size_bytes(value))
+    return size_bytes
+
+
+def schema_text_bytes(connection: Any) -> int:
+    """Return the total size of the schema's SQL text in bytes, including comments."""
+    query = f"SELECT total(octet_length(sql) + octet_length(name)) FROM {schema_source(connection)}"  # noqa: S608
+    return int(connection.execute(query).fetchall()[0][0])
+
+
+def _longest_token_bytes(sql: str) -> int:
+    return max(map(_size_bytes, tokenize(sql)), default=0)
+
+
+def _size_bytes(value: str | bytes) -> int:
+    return len(value) if isinstance(value, bytes) or value.isascii() else len(value.encode(errors="replace"))

@@ -10,7 +10,6 @@ from typing import Final, NoReturn, Protocol
 
 import apsw
 
-from dqlite_py.user_sql import bounded_functions
 from dqlite_py.user_sql.connection_state import DATA_VERSION_TABLE, ConnectionState, ConnectionStateEmulator
 
 PROGRESS_CHECK_STEPS: Final = 1000  # SQLite VM steps between two checks of the clock
@@ -20,12 +19,17 @@ MAX_INLINE_VALUE_BYTES: Final = 64 << 10
 MAX_INLINE_PATTERN_BYTES: Final = 64
 INLINE_FETCH_VALUES: Final = 128  # fetched before the size of the result is checked
 MAX_INLINE_RESULT_BYTES: Final = 1 << 20  # measured as Python objects
-_MAX_PROGRAM_STEPS: Final = 4000
+# SQLite cannot interrupt an expression, so a query must be small too.
+_MAX_PROGRAM_STEPS: Final = 1000
+MAX_INLINE_CALLS: Final = 64
 _MAX_WATCHDOG_CHECKS: Final = 2  # the first check can come right after the statement has begun
-_REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
+# With their numbers of arguments. Each takes quadratic time, which is seconds even for small values.
+_REFUSED_FUNCTIONS: Final = {
+    "instr": 2, "json_patch": 2, "jsonb_patch": 2, "ltrim": 2, "replace": 3, "rtrim": 2, "trim": 2, "unhex": 2,
+}  # fmt: skip
 # One step of a full-text or geometric query can take any time.
 _ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")
-# These would return different results without views and modules, or with replaced functions.
+# These would return different results without views and modules, or with refused functions.
 NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "module_list", "quick_check", "table_list"))
 
 
@@ -46,12 +50,7 @@ class InlineLimits:
     tables.
     """
 
-    def __init__(
-        self,
-        connection: apsw.Connection,
-        authorizer: InlineLimitsAuthorizer,
-        functions: bounded_functions.LinearTimeStringFunctions,
-    ) -> None:
+    def __init__(self, connection: apsw.Connection, authorizer: InlineLimitsAuthorizer) -> None:
         self._authorizer = authorizer
         self._progress_checks = self._watchdog_checks = 0
         self._is_late: Callable[[], bool] = bool
@@ -62,9 +61,9 @@ class InlineLimits:
         # A view can be redefined to expand exponentially after its query has proved to be short.
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
         connection.drop_modules(_ALLOWED_MODULES)
-        functions.install(bounded_functions.FUNCTION_NAMES)
-        for name in _REFUSED_FUNCTIONS:
-            connection.create_scalar_function(name, _refuse, 2, flags=bounded_functions.FUNCTION_FLAGS)
+        flags = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC  # as of the built-ins, or the schema would not load
+        for name, argument_count in _REFUSED_FUNCTIONS.items():
+            connection.create_scalar_function(name, _refuse, argument_count, flags=flags)
         connection.set_progress_handler(self._should_interrupt, PROGRESS_CHECK_STEPS, id=InlineLimits)
 
     def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:

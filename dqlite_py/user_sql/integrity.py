@@ -8,8 +8,6 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.sqltext import quote_identifier
-from dqlite_py.user_sql.authorizer import Authorizer
-from dqlite_py.user_sql.function_costs import SchemaFunctionCosts, possibly_costly_schema_objects
 
 STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
 
@@ -28,10 +26,6 @@ def table_problems(connection: Any, table: str) -> list[str] | None:
 
 def database_problems(connection: Any) -> list[str]:
     """Return the integrity problems of a database, skipping tables that SQLite cannot check."""
-    if SchemaFunctionCosts(
-        possibly_costly_schema_objects(connection)
-    ).replaced_functions:  # the check computes every index
-        Authorizer.for_connection(connection).refresh_schema(connection)
     try:
         return _problems(connection, "PRAGMA integrity_check")
     except (apsw.SQLError, apsw.CorruptError) as error:

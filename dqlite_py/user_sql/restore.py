@@ -30,9 +30,9 @@ from dqlite_py.sqltext import quote_identifier
 from dqlite_py.user_sql import btrees, reindex
 from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
 from dqlite_py.user_sql.btrees import BTree, Connection, SchemaRow
-from dqlite_py.user_sql.function_costs import schema_text_bytes
+from dqlite_py.user_sql.connection_limits import schema_text_bytes
 from dqlite_py.user_sql.integrity import table_problems
-from dqlite_py.user_sql.parameters import intern_strings
+from dqlite_py.user_sql.nesting import tokenize
 from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
 
@@ -149,9 +149,9 @@ class RestoreImage:
                 trees = [tree for tree in all_trees if not _is_server_object(tree.schema_row.table)]
                 _check_fts5_tables(rows)
                 is_utf8 = source.pragma("encoding") == "UTF-8"
-                with _within_limits(source):
-                    unverified = _check_tables(source, trees)
-                    rebuilt = _indexes_to_rebuild(source, trees, unverified, is_utf8=is_utf8)
+                _require_schema_within_limits(source)
+                unverified = _check_tables(source, trees)
+                rebuilt = _indexes_to_rebuild(source, trees, unverified, is_utf8=is_utf8)
                 btrees.write_schema(source, btrees.placeholder_schema_rows(all_trees))
                 _check_btrees(source, trees, unverified)
                 btrees.write_schema(source, btrees.placeholder_schema_rows(trees))
@@ -163,8 +163,8 @@ class RestoreImage:
             self._copy_header_fields(header)
             with self._connect(PREPARED_FILE) as target:
                 btrees.write_schema(target, btrees.schema_rows_with_new_root_pages(target, rows, trees))
-                with _within_limits(target):
-                    _rebuild_indexes(target, rebuilt, all_rows)
+                _require_schema_within_limits(target)
+                _rebuild_indexes(target, rebuilt, all_rows)
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
@@ -265,21 +265,21 @@ class RestoreImage:
         """Open a temporary file with the same functions and limits as a member's connection."""
         vfs = ScratchVFS(self._files)
         flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
-        connection = limits = execution = None
+        connection = execution = None
         try:
             with as_restore_errors():
                 connection = apsw.Connection(name, flags=flags, vfs=vfs.vfs_name)
                 connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
                 self._extensions.load_into(connection)
-                limits = Authorizer.for_connection(connection).limits
-                execution = limits.supervise_internal_work(self._deadline)
+                Authorizer.for_connection(connection)
+                execution = STATEMENT_SUPERVISOR.start(connection, self._deadline)
                 connection.set_progress_handler(partial(self._should_stop, execution), _PROGRESS_STEPS)
                 for setting in ("journal_mode=OFF", "ignore_check_constraints=1", "temp_store=1"):
                     connection.execute(f"PRAGMA {setting}").fetchall()
             yield connection
         finally:
-            if limits is not None:
-                limits.end()
+            if execution is not None:
+                STATEMENT_SUPERVISOR.finish(execution)
             if connection is not None:
                 connection.close(True)
             vfs.unregister()
@@ -291,24 +291,14 @@ class RestoreImage:
         return self._is_over() or STATEMENT_SUPERVISOR.must_stop(execution)
 
 
-@contextmanager
-def _within_limits(connection: Connection) -> Iterator[None]:
-    """Apply the limits for users' SQL to an uploaded database during the ``with`` block.
-
-    A schema that is too large or too deeply nested is refused. SQLite's length limits are lowered
-    so that the schema's function calls cannot run too long.
-    """
+def _require_schema_within_limits(connection: Connection) -> None:
+    """Raise StatementError if the schema of an uploaded database is too large or too deeply nested."""
     guard = Authorizer.for_connection(connection)
     guard.limits.refresh_schema(guard.schema_hash())
     if guard.limits.too_deep_objects:
         reason = "its views, triggers or generated columns are nested too deeply"
         raise restore_error(apsw.SQLITE_TOOBIG, reason)
     _require_small_schema(guard.limits.schema_bytes())
-    guard.limits.lower_length_limits_for_all_tables()
-    try:
-        yield
-    finally:
-        guard.limits.restore_length_limits()
 
 
 def _require_small_schema(size_bytes: int) -> None:
@@ -338,7 +328,7 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
 
 
 def _words(sql: str | None) -> list[str]:
-    return intern_strings(token.group().lower() for token in sqltext.tokens(sql or ""))
+    return tokenize((sql or "").lower())
 
 
 def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:

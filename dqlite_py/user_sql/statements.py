@@ -37,13 +37,12 @@ from dqlite_py.user_sql.columns import (
     names_and_types,
     refresh_schema_for_pragma,
 )
+from dqlite_py.user_sql.connection_limits import largest_constant_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.fts_snippets import remove_match_count_checks
 from dqlite_py.user_sql.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.user_sql.integrity import is_structure_sound
 from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
-from dqlite_py.user_sql.parameters import PositionalStatement
 from dqlite_py.user_sql.programs import RegisteredNames
 from dqlite_py.user_sql.table_access import NO_TABLES, TableAccess, TableSet
 from dqlite_py.vfs.checksums import DamagedPageError
@@ -89,6 +88,7 @@ _DEFERS: Final = "defer_foreign_keys"
 _PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
 _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
 _MAX_MESSAGE_CHARACTERS: Final = 64 << 10
+_MAX_VALUES_BOUND_BY_NAME: Final = 200
 _DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 # A statement never causes these errors. It can cause corruption of a virtual table, and
 # SQLITE_FULL: a transaction writes no file, but a table can run out of rowids.
@@ -189,7 +189,6 @@ class StatementRunner:
         self._deadline, self._may_write, self._registered = deadline, may_write, registered
         # State of the running or the last statement:
         self._execution: SupervisedStatement | None = None
-        self._positional: PositionalStatement | None = None
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
         self._has_large_constants = self._only_describes = False
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
@@ -243,17 +242,18 @@ class StatementRunner:
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
         authorizer.should_stop = self._should_stop
         cursor = connection.cursor()
-        self._execution = self._positional = self._schema_bytes = None
+        self._execution = self._schema_bytes = None
         start_bytes = apsw.memory_used()
         try:
             self._admit(sql)
-            sql = authorizer.limits.add_snippet_checks(sql)
-            self._positional = PositionalStatement.rewrite_if_needed(sql, self._should_stop)
-            if self._positional is not None:
-                sql, runs = self._positional.sql, self._by_position(self._positional, runs)
-            self._execute(cursor, sql, runs, consume, result, counts=counts)
+            if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
+                runs = self._by_position(sql, runs)
+            execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline)
+            try:
+                self._execute(cursor, sql, runs, consume, result, counts=counts)
+            finally:
+                STATEMENT_SUPERVISOR.finish(execution)
         except BaseException as error:
-            authorizer.limits.end()
             self._rejected_sql = sql if isinstance(error, apsw.SQLError) else ""
             if counts and result.may_have_written:
                 self._count_failed(start)
@@ -274,7 +274,6 @@ class StatementRunner:
         finally:
             authorizer.end()
             connection.set_progress_handler(None, id=self)
-            authorizer.limits.end()
             authorizer.limits.trim_caches(start_bytes if authorizer.call_count != calls_before else None)
         result.total_changes = authorizer.state.total_changes() - start
         result.last_insert_rowid = connection.last_insert_rowid()
@@ -314,11 +313,17 @@ class StatementRunner:
             changes=state.changes, total_changes=state.total_changes() - start, last_insert_rowid=rowid
         )
 
-    def _by_position(self, positional: PositionalStatement, runs: Sequence[Parameters]) -> list[Parameters]:
-        try:
-            return [positional.positional_values(parameters) for parameters in runs or [()]]
-        except ValueError as error:
-            raise self._error(apsw.SQLITE_RANGE, f"cannot bind parameters: {error}") from error
+    def _by_position(self, sql: str, runs: Sequence[Any]) -> Sequence[Parameters]:
+        """Return ``runs`` with lists in place of mappings.
+
+        apsw holds the GIL while it asks SQLite for the name of each parameter, which takes quadratic time.
+        """
+        names = analyze(sql).parameters.in_order()
+        keys = [name[1:] for name in names if name]
+        if len(keys) < len(names):
+            message = "cannot bind parameters: the values are named, but the statement has an unnamed parameter"
+            raise self._error(apsw.SQLITE_RANGE, message)
+        return [[values[key] for key in keys] if isinstance(values, Mapping) else values for values in runs]
 
     def _execute(
         self,
@@ -333,14 +338,12 @@ class StatementRunner:
         """Compile the statement under its limits, and run it for each set of parameters."""
         authorizer = self._authorizer
         authorizer.begin(sql, runs[0] if runs else ())
-        can_cache = authorizer.limits.begin(sql, runs, authorizer.table_access, self._deadline)
-        self._execution = authorizer.limits.supervised_statement
         if self._registered is not None:
             authorizer.require_unaffected_by(self._registered)
         if self._only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
-        cursor.exec_trace = self._make_tracer(result, runs)
+        cursor.exec_trace, can_cache = self._make_tracer(result, runs), authorizer.may_use_cached_program
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()
             if authorizer.client_functions is not None:
@@ -356,8 +359,7 @@ class StatementRunner:
             else:
                 consume(result.columns, self._within_row_limit(rows))
             if self._execution is not None and self._execution.stop_reason is not None:
-                # Under the lowered length limit, printf() of older SQLites returns NULL silently.
-                raise apsw.InterruptError("interrupted")
+                raise apsw.InterruptError("interrupted")  # SQLite can finish a statement without noticing
             if authorizer.client_functions is not None:
                 authorizer.client_functions.check_statement()
             if counts and result.may_have_written:
@@ -427,12 +429,13 @@ class StatementRunner:
         """
         columns = len(cursor.description)
         column_bytes = STATEMENT_SUPERVISOR.max_row_bytes // columns
-        constant_bytes = self._authorizer.limits.largest_constant_bytes(sql, runs, column_bytes)
+        literal_bytes = self._authorizer.limits.longest_literal_bytes(self._authorizer.table_access.object_names)
+        constant_bytes = max(literal_bytes, largest_constant_bytes(sql, runs, column_bytes))
         self._has_large_constants = constant_bytes > column_bytes
         if constant_bytes * columns <= STATEMENT_SUPERVISOR.budget_bytes:
             return
         # A column of a table is no constant. Of a compound, SQLite describes only one term.
-        if not (self._authorizer.limits.statement_limits.literal_bytes or has_compound_select(sql)):
+        if not (literal_bytes or has_compound_select(sql)):
             columns = sum(table is None for _, _, _, table, _ in cursor.description_full)
         if constant_bytes * columns > STATEMENT_SUPERVISOR.budget_bytes:
             raise self._row_too_large()
@@ -449,7 +452,6 @@ class StatementRunner:
 
     def _require_small_schema(self, before_bytes: int) -> None:
         """Refuse a statement that has made the schema too large or too deep."""
-        self._authorizer.limits.restore_length_limits()
         too_deep_before = self._authorizer.limits.too_deep_objects
         self._authorizer.refresh_schema(self._connection)
         bytes_max = STATEMENT_SUPERVISOR.max_schema_bytes
@@ -464,20 +466,8 @@ class StatementRunner:
 
     def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
         qualified = self._authorizer.state.qualify_columns
-        return self._user_columns(
+        return names_and_types(
             describe_statement(self._connection, sql, parameters, USER_STATEMENT_FLAG, qualified=qualified)
-        )
-
-    def _user_columns(self, description: Any) -> list[tuple[str, str]]:
-        return [(self._original(name), declared) for name, declared in names_and_types(description)]
-
-    def _original(self, text: str) -> str:
-        """Undo the server's SQL rewrites in ``text``, to show it as the user wrote it.
-
-        ``text`` is a result column name, an error message or a part of the statement.
-        """
-        return remove_match_count_checks(
-            text if self._positional is None else self._positional.restore_parameter_names(text)
         )
 
     def _count(self, result: ExecutionResult) -> None:
@@ -642,7 +632,6 @@ class StatementRunner:
                 self._authorizer.set_changes_counter_for_triggers()
             if self._authorizer.table_access.changes_schema:
                 self._schema_bytes = self._authorizer.limits.schema_bytes()
-            self._authorizer.limits.lower_length_limits(self._authorizer.table_access)
             if self._authorizer.client_functions is not None:
                 self._authorizer.client_functions.lower_limits()
             # Other statements may change the schema; no other client can.
@@ -650,7 +639,7 @@ class StatementRunner:
                 self._is_schema_fresh = False
             if cursor.description:
                 qualified = self._authorizer.state.qualify_columns
-                result.columns = self._user_columns(describe_cursor(cursor, qualified=qualified))
+                result.columns = names_and_types(describe_cursor(cursor, qualified=qualified))
                 if cursor.is_readonly:  # the rows of RETURNING are copied within SQLite
                     self._require_narrow_rows(sql, runs, cursor)
             return True
@@ -724,7 +713,6 @@ class StatementRunner:
         if isinstance(error, KeyError):
             why = f"cannot bind parameters: no value was supplied for :{error.args[0]}"
             return self._error(apsw.SQLITE_RANGE, why)
-        # The lowered limits of a stopped statement can cause any error.
         reason = None if self._execution is None else self._execution.stop_reason
         if reason is StopReason.MEMORY or isinstance(error, MemoryError | apsw.NoMemError):
             return self._out_of_memory()
@@ -759,21 +747,21 @@ class StatementRunner:
         return self._error(apsw.SQLITE_CORRUPT, message)
 
     def _translate_sqlite_error(self, sql: str, error: apsw.Error) -> StatementError:
-        """Return SQLite's error with its message and offset mapped to the user's original text."""
+        """Return SQLite's error with its offset mapped to the user's original text."""
         code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
         at: int = getattr(error, "error_offset", -1)
-        original = self._original
         if at > 0:  # SQLite counts bytes
-            at = max(-1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._prefix_chars)
-        if isinstance(error, apsw.TooBigError):
-            return self._error(apsw.SQLITE_TOOBIG, self._authorizer.limits.statement_limits.explain_error(str(error)))
+            at = max(-1, len(sql.encode()[:at].decode(errors="ignore")) - self._prefix_chars)
         if isinstance(error, apsw.AuthError):
             return self._error(code, self._authorizer.denial_reason or str(error), at)
         # SQLite's text implies it could work elsewhere.
         if analyze(sql).first_word == "VACUUM" and "within a transaction" in str(error):
             return self._error(code, _VACUUM_INTO, at)
-        message = self._authorizer.extensions.explain(original(str(error)))
-        return self._error(code, self._authorizer.limits.statement_limits.explain_error(message), at)
+        return self._error(code, self._authorizer.extensions.explain(str(error)), at)
+
+
+def _has_many_names(parameters: Parameters) -> bool:
+    return len(parameters) > _MAX_VALUES_BOUND_BY_NAME and isinstance(parameters, Mapping)
 
 
 def _row_bytes(row: Row) -> int:
@@ -851,16 +839,13 @@ def run_direct_query(
     if is_late is None:
         authorizer.state.apply(state)
         return _run_direct_query(connection, authorizer, sql, parameters, None, registered)
-    authorizer.inline_limits = authorizer.inline_limits or InlineLimits(
-        connection, authorizer, authorizer.limits.functions
-    )
+    authorizer.inline_limits = authorizer.inline_limits or InlineLimits(connection, authorizer)
     authorizer.inline_limits.begin(state, is_late)
     execution = STATEMENT_SUPERVISOR.start(connection, authorizer.inline_limits)
     try:
         return _run_direct_query(connection, authorizer, sql, parameters, execution, registered)
     finally:
         STATEMENT_SUPERVISOR.finish(execution)
-        authorizer.limits.functions.end_statement()
         authorizer.limits.trim_caches(None)
 
 

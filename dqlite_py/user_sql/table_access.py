@@ -14,7 +14,6 @@ from typing import Final, TypeAlias
 import apsw
 
 from dqlite_py.sqltext import fold_case
-from dqlite_py.user_sql.function_costs import CostlyCalls
 from dqlite_py.user_sql.programs import Program
 
 TableSet: TypeAlias = frozenset[str] | None
@@ -74,12 +73,8 @@ class TableAccess:
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
     changes_schema: bool = False
     has_trigger_writes: bool = False
-    # The facts from which ``connection_limits`` derives the statement's limits.
     object_names: set[str] = field(default_factory=set)  # tables, views and triggers, in lower case
     evaluates_any_table: bool = False  # it may compute indexes or columns of unnamed tables
-    costly_calls: CostlyCalls | None = None
-    are_costly_calls_known: bool = False  # ``costly_calls`` has been computed
-    schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
     def record(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
         """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""

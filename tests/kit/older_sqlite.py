@@ -1,4 +1,4 @@
-"""The oldest supported SQLite version, which formats some floats differently."""
+"""The oldest SQLite version that a member of an earlier release may have, which formats some floats differently."""
 
 from __future__ import annotations
 
