@@ -271,7 +271,7 @@ class CopyRefused(RequestRefused):
 
 
 class BatchTooLarge(RequestRefused):
-    """A batch of requests changes more pages than one Raft log entry may hold.
+    """A batch of requests changes more pages than one Raft log entry may hold, or has failed as a whole.
 
     The caller should retry with fewer requests in the batch.
     """
@@ -280,7 +280,7 @@ class BatchTooLarge(RequestRefused):
 class StatementFailed(RequestRefused):
     """SQLite refused a statement of the request; ``detail`` is its message."""
 
-    FIELDS = ("detail",)
+    FIELDS: ClassVar[tuple[str, ...]] = ("detail",)
     MESSAGE = "SQLite rejected a statement: {detail}"
 
 

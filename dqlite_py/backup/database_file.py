@@ -32,6 +32,8 @@ class SupervisedConnection:
     The limits are needed because reading a database may evaluate views that users defined.
     """
 
+    tenant = ""  # its statements are never abandoned
+
     def __init__(self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]) -> None:
         self._connect = connect
         self._is_cancelled = is_cancelled

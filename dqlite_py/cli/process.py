@@ -94,7 +94,9 @@ def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file:
                     echo(line)
                 return 0
             if not config.join.witness:
-                return runner.run(serve(config, lambda: reload_settings(given, path, in_file)))
+                code = runner.run(serve(config, lambda: reload_settings(given, path, in_file)))
+                _exit_if_statement_runs(code)
+                return code
             runner.run(join_as_witness(config, OsDisk()))
         from dqlite_py.cli import witness  # imported lazily: a server does not need it
 
@@ -104,6 +106,7 @@ def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file:
         if reason is None:
             raise
         log.debug("stopped", exc_info=error)
+        _exit_if_statement_runs(1, str(reason))
         if not flush_logs():
             raise SystemExit(EXIT_LOG_BLOCKED) from None  # printing the reason would block forever
         raise reason from None
@@ -157,10 +160,16 @@ async def _exit_despite_statements(stop: asyncio.Event) -> None:
     """
     await stop.wait()
     await asyncio.sleep(ARCHIVE_FLUSH_DEADLINE_S + STATEMENT_EXIT_GRACE_S)
+    _exit_if_statement_runs(0)
+
+
+def _exit_if_statement_runs(code: int, reason: str = "") -> None:
+    """Exit at once if an SQL statement is still running, because Python would wait for its thread."""
     if is_any_statement_running():
-        log.warning("exiting without waiting for an SQL statement that cannot be interrupted")
+        fields = {"reason": reason} if reason else {}
+        log.warning("exiting without waiting for an SQL statement that cannot be interrupted", extra=fields)
         flush_logs()
-        os._exit(0)
+        os._exit(code)
 
 
 def _free_import_state() -> None:

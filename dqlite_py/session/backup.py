@@ -14,6 +14,7 @@ from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.server_errors import describe_failure
 from dqlite_py.session.transport import BACKUP_RPC, CallFailed
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.sqltext.server_objects import is_server_object
 
 
 async def download_database(servers: FailoverClient, name: str, write: Callable[[bytes], Any]) -> None:
@@ -40,11 +41,9 @@ async def download_database(servers: FailoverClient, name: str, write: Callable[
 
 
 def drop_internal_tables(path: str) -> None:
-    """Drop the tables that servers use for their own bookkeeping (named ``_dqlite_*``) from a
-    downloaded database file.
-    """
+    """Drop the tables that servers use for their own bookkeeping from a downloaded database file."""
     # If the local SQLite is too old to read the file, the internal tables remain.
     with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
-        names = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '_dqlite_*'"
-        for (name,) in connection.execute(names).fetchall():
+        tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+        for name in filter(is_server_object, (name for (name,) in tables)):
             connection.execute(f"DROP TABLE {quote_identifier(name)}")

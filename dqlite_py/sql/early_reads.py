@@ -35,15 +35,16 @@ def has_same_rows(
     result: pb.Result,
     *,
     packs_rows: bool,
-    tenant: str,
+    limit: CpuDeadline,
 ) -> bool:
     """(on the writer thread) Return whether a query has the columns and rows of ``result`` on ``snapshot``.
 
-    ``session`` is the connection of the open transaction. Returns False if the query exceeds a limit.
+    ``session`` is the connection of the open transaction, and ``limit`` the time limit of its statements.
+    Returns False if the query exceeds a limit.
     """
     if result.ByteSize() > MAX_RESULT_BYTES or not result.columns:
         return False
-    deadline = CpuDeadline(0, MAX_CPU_S, tenant=tenant)
+    deadline = limit.for_trial(MAX_CPU_S)
     deadline.start_lazily()
 
     def query(reader: SqlConnection) -> pb.Result:

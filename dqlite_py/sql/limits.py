@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.released_errors import INTERRUPTED
-from dqlite_py.sqlite.readers import is_read_cancelled
+from dqlite_py.sqlite.readers import current_read_cancellation_check
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
@@ -23,6 +24,7 @@ from dqlite_py.user_sql.statements import SQLITE_INTERRUPT, StatementError
 
 # Less than any request timeout, which would end the wait with an unknown outcome.
 MAX_BUSY_TIMEOUT_MS: Final = 5000
+ABANDON_AFTER_CPU_S: Final = 0.5  # that a statement has used although it had to end
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +57,6 @@ def busy_timeout_s(connection: pb.Connection) -> float:
     return min(connection.busy_timeout_ms, MAX_BUSY_TIMEOUT_MS) / 1000
 
 
-def _current_thread() -> tuple[int, int]:
-    thread = threading.current_thread()
-    return time.pthread_getcpuclockid(threading.get_ident()), thread.native_id or 0
-
-
 class CpuDeadline:
     """A limit on the CPU time that a thread spends on SQL statements, with a flag to cancel them.
 
@@ -68,23 +65,42 @@ class CpuDeadline:
     tenant gets the next time slice.
     """
 
-    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "stopped")
+    __slots__ = (
+        "_abandon_at_s", "_clock_id", "_ends_s", "_has_ended", "_is_read_cancelled", "_limit_s", "_patience_s",
+        "is_abandoned", "stopped", "tenant", "thread",
+    )  # fmt: skip
 
-    def __init__(self, requested_ms: int, limit_s: float, *, tenant: str = "") -> None:
+    def __init__(
+        self, requested_ms: int, limit_s: float, *, tenant: str = "", has_ended: Callable[[], bool] = bool
+    ) -> None:
         """Create a CPU time limit of ``limit_s`` seconds.
 
-        The client's ``requested_ms`` applies instead if it is lower and not 0.
+        The client's ``requested_ms`` applies instead if it is lower and not 0. The statements also
+        end once ``has_ended``, which any thread may call, returns True.
         """
         self._limit_s = min(requested_ms / 1000 or limit_s, limit_s)
-        self._tenant = tenant
+        self._patience_s = 0.0  # how far they may exceed the limit before they can count as stuck
+        self.tenant, self._has_ended = tenant, has_ended
         self._ends_s: float | None = 0.0
-        self._thread = (0, 0)  # the executing thread's CPU clock and native ID
+        self.thread: threading.Thread | None = None  # that runs the statements
+        self._clock_id = 0  # of that thread's CPU time
+        self._is_read_cancelled: Callable[[], bool] = bool
+        self._abandon_at_s = math.inf
         self.stopped = False  # any thread may set it to cancel the statements
+        self.is_abandoned = False  # one of the statements did not end when it had to
+
+    def for_trial(self, trial_s: float) -> CpuDeadline:
+        """Return a new deadline like this one, whose statements are interrupted after ``trial_s`` already.
+
+        They are still not abandoned before the limit, so a slow function call may finish.
+        """
+        trial = CpuDeadline(0, min(trial_s, self._limit_s), tenant=self.tenant, has_ended=self._has_ended)
+        trial._patience_s = self._limit_s - trial._limit_s
+        return trial
 
     def start(self) -> None:
         """Start counting CPU time now. Must be called by the thread that runs the statements."""
-        wait_for_slice(self._tenant, self._is_cancelled)
-        self._thread = _current_thread()
+        self.start_lazily()
         self._ends_s = time.thread_time() + self._limit_s
 
     def start_lazily(self) -> None:
@@ -94,21 +110,25 @@ class CpuDeadline:
         These requests avoid the system call that reads the clock, which would noticeably slow a
         small write.
         """
-        wait_for_slice(self._tenant, self._is_cancelled)
-        self._thread = _current_thread()
-        self._ends_s = None
+        self._is_read_cancelled = current_read_cancellation_check()
+        wait_for_slice(self.tenant, self._is_cancelled)
+        self._ends_s, self._abandon_at_s = None, math.inf
+        self._clock_id = time.pthread_getcpuclockid(threading.get_ident())
+        self.thread = threading.current_thread()
 
     def is_expired(self) -> bool:
         """Return whether the statements have used up their CPU time or have been cancelled."""
+        if self._has_ended():
+            return True
         if self._ends_s is None:
             self.start()
             return self.stopped
         if not self.stopped:
-            wait_for_slice(self._tenant, self._is_cancelled)
+            wait_for_slice(self.tenant, self._is_cancelled)
         return self.stopped or time.thread_time() > self._ends_s
 
     def _is_cancelled(self) -> bool:
-        return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or is_read_cancelled()
+        return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or self._is_read_cancelled()
 
     def is_overdue(self) -> bool:
         """(on the watchdog thread) Return whether the statements have used up their CPU time or have been
@@ -116,20 +136,41 @@ class CpuDeadline:
 
         Unlike ``is_expired``, this may be called from another thread, and never blocks.
         """
-        clock_id, thread_id = self._thread
-        if self.stopped or not thread_id:
-            return self.stopped
+        return self.stopped or self._has_ended() or self._excess_s() > 0
+
+    def _thread_time_s(self) -> float | None:
         try:
-            used_s = time.clock_gettime(clock_id)
+            return None if self.thread is None else time.clock_gettime(self._clock_id)
         except OSError:  # the thread has ended meanwhile
-            return False
+            return None
+
+    def _excess_s(self) -> float:
+        """Return how much more CPU time than the limit the statements have used."""
+        if (now_s := self._thread_time_s()) is None:
+            return -math.inf
         if (ends_s := self._ends_s) is None:
-            ends_s = self._ends_s = used_s + self._limit_s
-        return used_s > ends_s
+            ends_s = self._ends_s = now_s + self._limit_s
+        return now_s - ends_s
+
+    def is_read_cancelled(self) -> bool:
+        """(on the watchdog thread) Return whether the read in which the statements run must end."""
+        return self._is_read_cancelled()
+
+    def is_stuck(self, *, needs_memory: bool) -> bool:
+        """(on the watchdog thread) Return whether a stopped statement has kept running for too long.
+
+        Call this periodically from the time of the stop. ``needs_memory`` means that it was stopped for memory.
+        """
+        if (now_s := self._thread_time_s()) is None:
+            return False
+        is_cancelled = self.stopped or self._has_ended() or self._is_read_cancelled()
+        if needs_memory or is_cancelled or self._excess_s() > self._patience_s:
+            self._abandon_at_s = min(self._abandon_at_s, now_s + ABANDON_AFTER_CPU_S)
+        return now_s > self._abandon_at_s
 
     def page_faults(self) -> int:
         """(on the watchdog thread) Return the number of page faults of the thread that runs the statements."""
-        return page_faults(self._thread[1])
+        return page_faults(0 if self.thread is None else self.thread.native_id or 0)
 
     def reword_error_if_cancelled(self, error: StatementError) -> StatementError:
         """Return the error to send to the client for a failed statement.

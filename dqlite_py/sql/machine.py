@@ -25,7 +25,7 @@ from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.authorizer import schema_hash
+from dqlite_py.user_sql.authorizer import schema_hash, writing_server_tables
 from dqlite_py.user_sql.programs import NeedsCallbacks
 from dqlite_py.user_sql.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
 from dqlite_py.user_sql.statements import (
@@ -38,6 +38,7 @@ from dqlite_py.user_sql.statements import (
     ExecutionResult,
     StatementError,
     StatementRunner,
+    abandoned_statement_error,
 )
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
@@ -142,6 +143,11 @@ class SqlMachine:
         be incomplete, so it is reset.
         """
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
+        with writing_server_tables(session, refresh=True):
+            self._update_server_tables(session, newest)
+        self._stamped_schema = schema_hash(session)
+
+    def _update_server_tables(self, session: SqlConnection, newest: bytes) -> None:
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
             for index in rebuild_stale_indexes(session):
                 log.warning(
@@ -153,7 +159,6 @@ class SqlMachine:
         if not newest:
             change_log.reset_log(session)
         idempotency.migrate_table(session)
-        self._stamped_schema = schema_hash(session)
 
     def stamp_sqlite_version_after_ddl(self, session: SqlConnection) -> None:
         """If the schema has changed, record in the database which SQLite version changed it.
@@ -162,7 +167,8 @@ class SqlMachine:
         leader with a different version know that it must rebuild the index.
         """
         if schema_hash(session) != self._stamped_schema:
-            write_version_stamp(session)
+            with writing_server_tables(session):
+                write_version_stamp(session)
             self._stamped_schema = schema_hash(session)
 
     def execute(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
@@ -198,7 +204,8 @@ class SqlMachine:
         if kept_bytes is None:
             outcome = self._run(session, command)
         else:
-            change_log.set_retention(session, kept_bytes, self._last_index)
+            with writing_server_tables(session, refresh=True):
+                change_log.set_retention(session, kept_bytes, self._last_index)
             outcome = SqlOutcome(pb.ExecuteResponse(results=[pb.Result()]), may_have_written=True)
         if fingerprint:
             response_bytes = outcome.response.SerializeToString()
@@ -209,7 +216,8 @@ class SqlMachine:
                     "rows",
                 )
             record = (request.idempotency_key, self._last_index, fingerprint, response_bytes, command.user)
-            idempotency.store_record(session, *record, run_cleanup=not self._written[0])
+            with writing_server_tables(session):
+                idempotency.store_record(session, *record, run_cleanup=not self._written[0])
             outcome.may_have_written = True
         outcome.response.previous_version = self._version()
         written, tables = self._written
@@ -240,7 +248,9 @@ class SqlMachine:
 
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
-        if cpu_deadline.stopped:  # interrupted, abandoned or revoked while queued
+        if cpu_deadline.is_abandoned:  # its batch runs again without it
+            raise abandoned_statement_error()
+        if cpu_deadline.stopped:  # interrupted, cancelled or revoked while queued
             raise whole_request_error(SQLITE_INTERRUPT, released_errors.INTERRUPTED, pb.Reason.INTERRUPTED_BY_CLIENT)
         cpu_deadline.start_lazily()
         statements = StatementRunner(
@@ -317,6 +327,8 @@ class SqlMachine:
         if self._is_first_batch:
             self._is_first_batch = False
             self.write_history.reset(index)
+            if isinstance(results[0], Exception):
+                log.warning("cannot prepare a database for its first write", extra={"error": str(results[0])})
         version = version_at(index)
         for outcome in reversed(results):
             if isinstance(outcome, SqlOutcome):

@@ -36,6 +36,7 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.machine import SqlOutcome, call_with_bugs_as_sql_errors
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.replacement import ReplacementSource
+from dqlite_py.user_sql.authorizer import writing_server_tables
 from dqlite_py.user_sql.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
 from dqlite_py.user_sql.statements import (
     SQLITE_BUSY_SNAPSHOT,
@@ -268,7 +269,8 @@ def _replacement(
         fingerprint = upload.digest.digest()
         if (known := idempotency.find_record(session, key, fingerprint, user)) is not None:
             return SqlOutcome(pb.ExecuteResponse(), may_have_written=False, original_index=known[0]), None
-        idempotency.store_record(session, key, newest, fingerprint, b"", user)
+        with writing_server_tables(session, refresh=True):
+            idempotency.store_record(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != version_at(newest):
         raise restore_error(SQLITE_BUSY_SNAPSHOT, "another writer changed the database after it was read")
     cpu_deadline.start()

@@ -314,6 +314,9 @@ class ResultStream:
         except ReadOvertaken:
             self._restart()
             self._error = QUERY_STARVED_ERROR
+        except StatementError as error:
+            self._restart()
+            self._error = error
 
     def set_leader_response(self, response: pb.QueryResponse) -> None:
         """Use the leader's response to the forwarded query as the result of this stream."""
@@ -406,6 +409,8 @@ class ResultStream:
                 self._query.result()
             except ReadOvertaken:
                 return STREAM_ABORTED_ERROR
+            except StatementError as error:
+                return error
         return None
 
     def close(self) -> None:

@@ -374,11 +374,13 @@ class SqlService:
         before = auth_cache.state if auth_cache.is_auth_disabled else await auth_cache.committed_state()
         require_query_permission(before, caller, request)
         version = self._version(request.database)
-        query = partial(unary_query.run_short_query, request=request, version=version, tenant=tenant.name)
-        if request.more:
-            query = partial(unary_query.run_query_batch, **query.keywords, limit_s=self._limits.query_cpu_s)
-        with charged_to(tenant):
-            outcome, newest = await self._replica.databases.read(request.database, query)
+        run = unary_query.run_query_batch if request.more else unary_query.run_short_query
+        query = partial(run, request=request, version=version, tenant=tenant.name, limit_s=self._limits.query_cpu_s)
+        try:
+            with charged_to(tenant):
+                outcome, newest = await self._replica.databases.read(request.database, query)
+        except StatementError as error:
+            return _failed_query_response(request, error)
         response, is_short = outcome
         if not (auth_cache.is_auth_disabled and before is auth_cache.state):
             require_query_permission(await auth_cache.committed_state(), caller, request)
@@ -448,8 +450,11 @@ class SqlService:
             cpu_deadline.start()
             return unary_query.run_buffered_query(session, request, version, _MAX_FORWARDED_RESULT_BYTES, cpu_deadline)
 
-        with charged_to(tenant):
-            response, newest = await databases.read(request.database, query)
+        try:
+            with charged_to(tenant):
+                response, newest = await databases.read(request.database, query)
+        except StatementError as error:
+            response, newest = _failed_query_response(request, error), 0
         if response is None:
             raise errors.NotLeader  # a leader with another SQLite version has taken over
         response.version = version_at(newest)
@@ -469,7 +474,11 @@ class SqlService:
                 stream.run_query(session, sql=rewrite_indexed_expressions(request.statement.sql, tables))
 
         while True:
-            _, revision = await self._keyspace.read(run, state, caller)
+            try:
+                _, revision = await self._keyspace.read(run, state, caller)
+            except StatementError as error:
+                stream.set_leader_response(_failed_query_response(request, error))
+                return
             before, state = state, await self._auth_cache.committed_state()
             # Otherwise the permissions changed during the read: retry.
             if before.version == state.version:
@@ -534,3 +543,8 @@ class SqlService:
                     version=version_at(status.last_write_index),
                 )
         return response
+
+
+def _failed_query_response(request: pb.QueryRequest, error: StatementError) -> pb.QueryResponse:
+    """Return the response to a query whose whole read has failed."""
+    return pb.QueryResponse(error=values.encode_error(error), needs_no_callbacks=request.HasField("callbacks"))

@@ -54,6 +54,7 @@ from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.writers import is_private
+from dqlite_py.user_sql.authorizer import writing_server_tables
 from dqlite_py.user_sql.client_functions import guarded, has_client_functions
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
@@ -101,7 +102,6 @@ class _OpenTransaction:
     user: str = ""  # the owner of the idempotency record
     has_written: bool = False
     tables: TableSet = NO_TABLES  # the tables that may have changed
-    tenant: str = ""
     has_committed_rows: bool = False  # the latest request is a query with the same rows on the committed state
     has_functions: bool = False  # a statement has needed the client's functions, so all later ones get them
     calling: CallingStatement[pb.TransactResponse] | None = None  # the statement that waits for the client
@@ -314,14 +314,13 @@ class LeaderTransactions:
             begin.database,
             begin.idempotency_key,
             values.decode_write_connection_state(begin, version_at(newest)),
-            CpuDeadline(0, self._limits.write_cpu_s, tenant=tenant.name),
+            CpuDeadline(0, self._limits.write_cpu_s, tenant=tenant.name, has_ended=lambda: writer.has_ended),
             sees_rows,
             begin.packs_rows,
             version_at(newest),
             begin.implicit,
             temporaries,
             user=user,
-            tenant=tenant.name,
         )
         assert isinstance(writer.machine, SqlMachine)
         widen_reads_in_mixed_cluster(begin.reads, self._replica)
@@ -445,7 +444,7 @@ class LeaderTransactions:
             finally:
                 transaction.temporaries.end_request(session)
             transaction.has_committed_rows = snapshot is not None and early_reads.has_same_rows(
-                snapshot, session, request.execute, result, packs_rows=transaction.packs_rows, tenant=transaction.tenant
+                snapshot, session, request.execute, result, packs_rows=transaction.packs_rows, limit=cpu_deadline
             )
             return result
 
@@ -482,11 +481,10 @@ class LeaderTransactions:
                 enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
             if transaction.tables is None:
                 machine.stamp_sqlite_version_after_ddl(session)
-            if transaction.idempotency_key:
-                idempotency.store_record(
-                    session, transaction.idempotency_key, database.last_write_index, b"", b"", transaction.user
-                )
-            transaction.temporaries.prepare_commit(session, temporary_id, transaction.version)
+            with writing_server_tables(session):
+                if key := transaction.idempotency_key:
+                    idempotency.store_record(session, key, database.last_write_index, b"", b"", transaction.user)
+                transaction.temporaries.prepare_commit(session, temporary_id, transaction.version)
             return SqlOutcome(
                 pb.ExecuteResponse(), transaction.has_written or bool(transaction.idempotency_key), transaction.tables
             )
@@ -527,7 +525,7 @@ def _run_job(
         if not is_private(session):
             raise
         # A replay would fail too: SQLite needs space to finish the rollback of the temporary tables.
-        roll_back_transaction(transaction.writer.writer_connections.current)
+        roll_back_transaction(session)  # type: ignore[arg-type]
         raise whole_request_error(SQLITE_FULL, f"{error}. Nothing was committed") from error
 
 
@@ -564,7 +562,7 @@ def _run_one(
     writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
     statements = StatementRunner(
         session,
-        is_late=lambda: writer.has_ended or cpu_deadline.is_expired(),
+        is_late=cpu_deadline.is_expired,
         deadline=cpu_deadline,
         max_result_bytes=MAX_PACKED_RESULT_BYTES if transaction.packs_rows else MAX_RESULT_BYTES,
         savepoints=True,

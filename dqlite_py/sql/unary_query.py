@@ -29,7 +29,7 @@ NEEDS_LEADER_ERROR: Final = whole_request_error(
 
 
 def run_short_query(
-    session: object, request: pb.QueryRequest, version: int, tenant: str
+    session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
     """(on a reader thread) Run a query within small limits on time and result size.
 
@@ -38,7 +38,7 @@ def run_short_query(
     interrupted, for example during count(*). The response is marked ``unfinished`` if the query was
     stopped by a limit or must run on the leader. The client then repeats it as a streaming call.
     """
-    cpu_deadline = CpuDeadline(0, MAX_SHORT_CPU_S, tenant=tenant)
+    cpu_deadline = CpuDeadline(request.timeout_ms, limit_s, tenant=tenant).for_trial(MAX_SHORT_CPU_S)
     cpu_deadline.start()
     response = run_buffered_query(session, request, version, MAX_SHORT_RESULT_BYTES, cpu_deadline)
     if response is None or response.error.code in {SQLITE_INTERRUPT, SQLITE_TOOBIG}:

@@ -2,17 +2,27 @@
 
 SQLite's progress handler alone cannot enforce these limits. It runs only after many bytecode
 instructions, a single instruction can be slow, and it does not run while a statement is compiled.
+
+Nothing can interrupt a single function call. If a stopped statement keeps running, the watchdog
+abandons it: a new thread takes over the work of its thread, and its request fails.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from functools import partial
+from typing import Final, NoReturn
 
+from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.supervisor import DEFAULT_SQL_MEMORY_BYTES, STATEMENT_SUPERVISOR, StopReason, SupervisedStatement
 from dqlite_py.system.memory import memory_limit_bytes
+from dqlite_py.system.threads import WorkerThread
+from dqlite_py.user_sql.statements import abandoned_statement_error
+
+log = logging.getLogger(__name__)
 
 CHECK_PERIOD_S: Final = 0.01
 _IDLE_PERIODS: Final = 100  # after this many idle periods the thread sleeps until woken
@@ -73,6 +83,12 @@ class StatementWatchdog:
                 execution.stop(StopReason.MEMORY)
             elif execution.stop_reason or (execution.deadline and execution.deadline.is_overdue()):
                 execution.stop(StopReason.TIME)  # an earlier reason stays
+            elif isinstance(execution.deadline, CpuDeadline) and execution.deadline.is_read_cancelled():
+                execution.stop(None)
+            else:
+                continue
+            if not execution.is_abandoned:
+                _abandon_if_stuck(execution)
 
     def _check_memory(self, running: list[SupervisedStatement]) -> None:
         """Stop the statement that has most likely filled the heap.
@@ -96,6 +112,23 @@ class StatementWatchdog:
             self._victim = max(suspects, key=lambda execution: faults[execution] - before[execution])
             self._victim_periods = 0
             self._victim.stop(StopReason.MEMORY)
+
+
+def _abandon_if_stuck(execution: SupervisedStatement) -> None:
+    """Replace the worker thread of a stopped statement that keeps running, and fail the thread's job."""
+    deadline = execution.deadline
+    if not (isinstance(deadline, CpuDeadline) and isinstance(deadline.thread, WorkerThread)):
+        return
+
+    def take_over() -> NoReturn:
+        log.warning("abandoned an SQL statement that cannot be interrupted", extra={"tenant": deadline.tenant})
+        deadline.is_abandoned = True
+        execution.detach()
+        raise abandoned_statement_error()
+
+    if deadline.is_stuck(needs_memory=execution.stop_reason is StopReason.MEMORY):
+        may_overlap = execution.detach_connection is not None
+        execution.abandon(partial(deadline.thread.worker.abandon_job, take_over, may_overlap=may_overlap))
 
 
 _owners: list[StatementWatchdog] = []  # the one watchdog, once for each server in this process

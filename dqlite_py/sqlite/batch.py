@@ -19,8 +19,8 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.sqlite import transaction_memory
-from dqlite_py.sqlite.connections import translate_error
-from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, roll_back_transaction
+from dqlite_py.sqlite.connections import Refusal, translate_error
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, ThreadAbandoned, roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.vfs.wal import BUDGET_CHECK_INTERVAL_FRAMES, NO_LIMIT, VirtualWal, WalIndex
@@ -75,16 +75,19 @@ class BatchRunner:
         index: WalIndex,
         path: str,
         max_memory_frames: int = NO_LIMIT,
+        refuse: Refusal | None = None,
     ) -> None:
         """Create a runner for the current connection of ``writers``.
 
         A transaction keeps its first ``max_memory_frames`` WAL frames in memory, and the rest on
-        disk.
+        disk. ``refuse`` is given for a user's database; see ``translate_error``.
         """
         self._writers = writers
         self._wal = wal
         self._index = index
-        self._path = path
+        self._refuse = refuse
+        self._translate = partial(translate_error, path=path, refuse=refuse)
+        self.is_abandoned = False  # a statement of its current job was abandoned, and the database has a new runner
         self._max_memory_frames = max_memory_frames
         self.budget: TransactionWriteBudget | None = None
         self._refusal: RequestRefused | None = None  # the budget's error in this transaction
@@ -112,7 +115,8 @@ class BatchRunner:
         The WAL has ``frames`` frames at the start. The batch is too large if it adds more than
         ``max_frames`` frames or exceeds ``self.budget``. A single job then fails with
         ``too_large`` or the budget's error; with several jobs, this method raises BatchTooLarge.
-        It also raises Fatal, or any other exception of a job. Everything is rolled back when this
+        It also raises Fatal, StatementFailed if the transaction of a user's database has failed as a
+        whole, or any other exception of a job. Everything is rolled back when this
         method raises.
 
         ``validates_before_writing`` promises that the jobs change only rows, only through this
@@ -135,15 +139,23 @@ class BatchRunner:
             except apsw.FullError as error:
                 refused[self._find_oversized(jobs, refused, error)] = self._refusal or too_large()
             except apsw.Error as error:
-                raise self._as_fatal(error) from error
+                raise self._transaction_control_error(error) from error
             finally:
                 self._wal.frame_limit = NO_LIMIT
-                if not done:
+                if not (done or self.is_abandoned):
                     self._undo(frames)
                     restore(start)
                 transaction_memory.release_wal_frame_memory(self._wal)
             if done:
                 return results
+
+    def _call(self, job: Callable[[apsw.Connection], T]) -> T:
+        try:
+            return job(self._writers.current)
+        finally:
+            if self.is_abandoned:  # whatever the job has raised while it unwound
+                self._writers.current.close(True)
+                raise ThreadAbandoned
 
     def _set_limits(self, frames: int, max_frames: int) -> None:
         """Set the limits on the WAL growth and the memory of the next transaction.
@@ -188,14 +200,14 @@ class BatchRunner:
         Raises the job's own error, RequestTooLarge, TransactionEnded or a translated SQLite error.
         """
         try:
-            return job(self._writers.current)
+            return self._call(job)
         except (apsw.Error, DqliteError) as error:
             if self._wal.is_over_limit:
                 self.rollback()
                 raise self._refusal or RequestTooLarge() from error
             if isinstance(error, DqliteError):
                 raise
-            failure = translate_error(error, self._path)
+            failure = self._translate(error)
             if isinstance(failure, OutOfMemory) or isinstance(error, TemporaryFileFailed):
                 self.rollback()  # the job may have stopped halfway through updating its own state
                 raise TransactionEnded from error
@@ -204,7 +216,7 @@ class BatchRunner:
     def commit(self) -> None:
         """Commit the interactive transaction, or roll it back and raise.
 
-        Raises RequestTooLarge, the budget's error, TransactionEnded or Fatal.
+        Raises RequestTooLarge, the budget's error, TransactionEnded, StatementFailed or Fatal.
         """
         done = False
         try:
@@ -215,7 +227,7 @@ class BatchRunner:
                 raise self._refusal or RequestTooLarge() from error
             if isinstance(error, apsw.NoMemError | TemporaryFileFailed):
                 raise TransactionEnded from error
-            raise self._as_fatal(error) from error
+            raise self._transaction_control_error(error) from error
         finally:
             if done:
                 self._wal.frame_limit = NO_LIMIT
@@ -318,7 +330,7 @@ class BatchRunner:
         connection = self._writers.current
         result: Any
         try:
-            result = job(connection)
+            result = self._call(job)
         except Fatal:
             raise
         except DqliteError as error:
@@ -326,14 +338,16 @@ class BatchRunner:
         except apsw.Error as error:
             if self._wal.is_over_limit:
                 raise
-            result = translate_error(error, self._path)
+            result = self._translate(error)
             if isinstance(result, Fatal | OutOfMemory):
                 raise result from error
         if self._wal.is_over_limit:
             raise apsw.FullError("transaction exceeds the entry limit")
         if not connection.in_transaction:
             if not isinstance(result, DqliteError):
-                raise InvariantBroken(detail="a request committed the batch's transaction")
+                if self._refuse is None:
+                    raise InvariantBroken(detail="a request committed the batch's transaction")
+                result = self._refuse(apsw.SQLITE_ABORT, "SQLite has rolled back the request")
             raise _TransactionEnded(number, result)
         if connection.status(_DEFERRED_KEYS)[0] and not isinstance(result, DqliteError):
             return StatementFailed(detail="FOREIGN KEY constraint failed")
@@ -342,20 +356,20 @@ class BatchRunner:
     def _find_oversized(self, jobs: Sequence[WriteJob], refused: dict[int, DqliteError], error: apsw.FullError) -> int:
         """Return the position of the job that has exceeded the limit. Raises BatchTooLarge if several ran."""
         if not (self._wal.is_over_limit or isinstance(error, TemporaryFileFailed)):
-            raise translate_error(error, self._path) from error
+            raise self._translate(error) from error
         alive = [number for number in range(len(jobs)) if number not in refused]
         if len(alive) > 1:
             raise BatchTooLarge from error
         return alive[0]
 
-    def _as_fatal(self, error: apsw.Error) -> DqliteError:
-        """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT into a fatal server error.
+    def _transaction_control_error(self, error: apsw.Error) -> DqliteError:
+        """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT.
 
-        These statements are the server's own, so their failure cannot be a client's fault. An
-        out-of-memory error is the exception: it is returned as OutOfMemory, which is not fatal.
+        In a user's database, these run the code of virtual tables and check constraints, so a request
+        can make them fail. In the server's own database, only a lack of memory is not fatal.
         """
-        failure = translate_error(error, self._path)
-        if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
+        failure = self._translate(error)
+        if self._refuse is None and isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
             return InvariantBroken(detail=f"transaction control failed: {error}")
         return failure
 

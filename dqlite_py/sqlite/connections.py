@@ -5,9 +5,9 @@ All connection settings that replication depends on are in this module.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 import apsw
 
@@ -22,6 +22,8 @@ STATEMENT_CACHE_SIZE: Final = 64  # compiled statements per connection
 _CORRUPT = (apsw.CorruptError, apsw.NotADBError, apsw.FormatError)
 _DISK = (apsw.IOError, apsw.FullError, apsw.CantOpenError)
 _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
+# Creates the error for a request to a user's database, from SQLite's extended result code and message.
+Refusal: TypeAlias = Callable[[int, str], StatementFailed]
 
 
 class RegisteredVFS(Protocol):
@@ -46,6 +48,7 @@ def open_configured(
     foreign_keys: bool,
     journal_mode: str = "wal",
     extensions: Extensions = NO_EXTENSIONS,
+    is_user_database: bool = True,
 ) -> apsw.Connection:
     """Open and configure a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
 
@@ -54,17 +57,26 @@ def open_configured(
     InvariantBroken if a setting did not take effect.
 
     The connection has ``extensions``, unless they make the schema invalid. That happens if a file
-    that was restored before their installation calls one of their functions in another way.
+    that was restored before their installation calls one of their functions in another way. A user's
+    database opens even if its schema is invalid without them; each statement then reports that.
     """
     connection = open_unconfigured(vfs, path)
     try:
         extensions.load_into(connection)
-        if extensions.installed and _is_schema_malformed(connection):
+        is_malformed = is_user_database and _is_schema_malformed(connection)
+        if is_malformed:
             connection.close()
             connection = open_unconfigured(vfs, path)
+            is_malformed = _is_schema_malformed(connection)
+        if is_malformed:  # the pragmas below need a schema, and this makes SQLite skip its invalid parts
+            connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
+            connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
         _configure(connection, cache_kib, query_only=query_only, foreign_keys=foreign_keys)
         if connection.execute("PRAGMA journal_mode").fetchall() != [(journal_mode,)]:
             raise InvariantBroken(detail=f"the database file is not in {journal_mode.upper()} mode")
+        if is_malformed:
+            connection.execute("PRAGMA writable_schema=RESET")
+        connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     except BaseException:
         connection.close()  # a retained traceback would keep it open, and the wal-index too
         raise
@@ -87,7 +99,6 @@ def _is_schema_malformed(connection: apsw.Connection) -> bool:
 def _configure(connection: apsw.Connection, cache_kib: int, *, query_only: bool, foreign_keys: bool) -> None:
     connection.set_busy_timeout(0)
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-    connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     # Use one query plan regardless of the bound values. Otherwise SQLite inspects a value that is
     # compared with a key, and recompiles the statement whenever that value changes.
@@ -123,20 +134,33 @@ def views_disabled(connection: apsw.Connection) -> Iterator[None]:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 1)
 
 
-def translate_error(error: apsw.Error, path: str) -> DqliteError:
-    """Translate a SQLite error: to StatementFailed if the request caused it, otherwise to Fatal.
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether SQLite has reported a lack of memory, which its VFS does as an I/O error."""
+    return isinstance(error, apsw.NoMemError) or getattr(error, "extendedresult", None) == apsw.SQLITE_IOERR_NOMEM
 
-    A lock conflict is Fatal, because each database has only one writer and cannot have conflicts.
+
+def concerns_member(error: apsw.Error) -> bool:
+    """Return whether an error in a user's database is a real I/O error or a wrong checksum.
+
+    A user can provoke any other error, on every member alike.
     """
+    return isinstance(error, DamagedPageError | apsw.IOError | apsw.CantOpenError) and not is_out_of_memory(error)
+
+
+def translate_error(error: apsw.Error, path: str, refuse: Refusal | None = None) -> DqliteError:
+    """Translate a SQLite error: to StatementFailed if it fails only a request, otherwise to Fatal.
+
+    ``refuse`` is given for a user's database, where an error is Fatal only if it ``concerns_member``.
+    In the server's own database, so are a malformed file, a full disk and a lock conflict.
+    """
+    if is_out_of_memory(error):
+        return OutOfMemory(detail=str(error))
+    if refuse is not None and not concerns_member(error):
+        return refuse(getattr(error, "extendedresult", apsw.SQLITE_ERROR), str(error))
     if isinstance(error, DamagedPageError):
         return DamagedPage(path=path, detail=str(error), page=error.page_number)
-    if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB:
-        # The shadow tables' rows are inconsistent; the file is intact.
-        return StatementFailed(detail=str(error))
     if isinstance(error, TemporaryFileFailed):
         return StatementFailed(detail=str(error))
-    if isinstance(error, apsw.NoMemError):
-        return OutOfMemory(detail=str(error))
     detail = str(error)
     if isinstance(error, _CORRUPT):
         return CorruptFile(path=path, detail=detail)

@@ -10,9 +10,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 import apsw
 
 from dqlite_py.errors import (
+    BatchTooLarge,
     CorruptFile,
     DamagedPage,
     DiskFailed,
+    Fatal,
     InvariantBroken,
     ReadersBusy,
     ReadInterrupted,
@@ -23,15 +25,23 @@ from dqlite_py.errors import (
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, TransactionWriteBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
-from dqlite_py.sqlite.connections import open_configured, open_unconfigured, translate_error, translate_open_error
+from dqlite_py.sqlite.connections import (
+    Refusal,
+    concerns_member,
+    open_configured,
+    open_unconfigured,
+    translate_error,
+    translate_open_error,
+)
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, ReadSnapshots, SnapshotMemory
 from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
 from dqlite_py.sqlite.replacement import LOCK_BYTE_OFFSET, ReplacementSource, write_replacement_pages
-from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.sqlite.supervisor import DETACH_ON_ABANDONMENT, OUT_OF_MEMORY_ERRORS, STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
+from dqlite_py.sqlite.transaction_memory import release_wal_frame_memory
 from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
 from dqlite_py.vfs.file_header import (
@@ -70,6 +80,7 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
 MAX_FILE_READ_BYTES: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
+_RETRY_MS: Final = 2
 
 
 class BatchOutcome(NamedTuple):
@@ -104,6 +115,15 @@ def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalInd
         raise CorruptFile(path=path, detail=detail)
 
 
+def _close_when_idle(connection: apsw.Connection) -> None:
+    """Close a connection that another thread may be using for a moment."""
+    while True:
+        try:
+            return connection.close(True)
+        except apsw.ThreadingViolationError:
+            apsw.sleep(_RETRY_MS)
+
+
 class Database:
     """One replicated database: its file, its in-memory WAL and its connections.
 
@@ -128,13 +148,15 @@ class Database:
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
         extensions: Extensions = NO_EXTENSIONS,
+        refuse: Refusal | None = None,
     ) -> None:
         """Lock the database file and start with an empty WAL. ``page_size`` is in bytes.
 
         Without a ``clock``, ``interrupt_readers`` treats every running read as old. A commit that
         changes more than ``large_commit_bytes`` of pages is returned as a LargeCommit, and its
         pages beyond that size go to ``overflow``, if given. Pages read from the file are verified
-        against ``checksums``, and a mismatch raises DamagedPage.
+        against ``checksums``, and a mismatch raises DamagedPage. ``refuse`` is given for a user's
+        database, where it creates the error for anything that does not concern the member.
 
         Raises CorruptFile if the file is not a WAL-mode database with this page size, or if another
         program left journal files next to it. Raises DiskFailed if it cannot be opened or is in
@@ -142,7 +164,9 @@ class Database:
         """
         self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
-        self._extensions = extensions
+        self._extensions, self._refuse, self._temporary = extensions, refuse, temporary
+        self._abandoned: set[apsw.Connection] = set()  # those that hold locks in the current wal-index
+        self._index_owner: tuple[apsw.Connection, str] | None = None  # and its file, once the wal-index was replaced
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_commit_bytes // page_size
         self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
@@ -165,6 +189,7 @@ class Database:
         # Read from the first page whenever the connections are opened.
         self._enforces_foreign_keys = False
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
+        self._restore_before_batch: Callable[[], None] = _no_hook  # undoes the caller's state of the running batch
         self._pins = WalPins()
         self._snapshots = ReadSnapshots(self._wal, self._vfs, path, self._read_file_page, reader_cache_kib)
         self.budget: TransactionWriteBudget | None = None  # applies to transactions that begin later
@@ -269,6 +294,7 @@ class Database:
         self._snapshots.close_snapshots()
         self._wal.truncate_frames(0)  # this also frees the overflow files
         self._index.unmap()
+        self._close_index_owner()
         self._lock_connection.close()
         self._vfs.unregister()
 
@@ -284,28 +310,34 @@ class Database:
 
     def _connect_all(self) -> OpenConnections:
         """Open the writer and all readers, or none of them. Raises apsw.Error."""
-        path, clock = self.path, self._clock
-        configure = partial(open_configured, foreign_keys=self._enforces_foreign_keys, extensions=self._extensions)
+        pool = partial(ReaderPool, clock=self._clock, path=self.path, database=self, refuse=self._refuse)
         with ExitStack() as cleanup:
 
             def reader(extensions: Extensions = self._extensions) -> apsw.Connection:
-                connection = configure(
-                    self._vfs, path, cache_kib=self._reader_cache_kib, query_only=True, extensions=extensions
-                )
+                connection = self._connect(extensions, query_only=True)
                 cleanup.callback(connection.close)
                 return connection
 
-            writers = WriterConnections(
-                partial(configure, self._vfs, path, cache_kib=self._writer_cache_kib, query_only=False)
-            )
+            writers = WriterConnections(partial(self._connect, self._extensions, query_only=False))
             cleanup.callback(writers.close)
-            runner = BatchRunner(writers, self._wal, self._index, path, self._max_memory_frames)
-            readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
+            runner = BatchRunner(writers, self._wal, self._index, self.path, self._max_memory_frames, self._refuse)
+            readers = pool([reader() for _ in range(self._reader_count)])
             # An extension's code cannot be interrupted, so it must not run on the event loop.
-            loop_reader = ReaderPool([reader(NO_EXTENSIONS)], clock, path)
+            loop_reader = pool([reader(NO_EXTENSIONS)])
             connections = OpenConnections(writers, runner, readers, loop_reader, self._snapshots)
             cleanup.pop_all()
             return connections
+
+    def _connect(self, extensions: Extensions, *, query_only: bool) -> apsw.Connection:
+        return open_configured(
+            self._vfs,
+            self.path,
+            cache_kib=self._reader_cache_kib if query_only else self._writer_cache_kib,
+            query_only=query_only,
+            foreign_keys=self._enforces_foreign_keys,
+            extensions=extensions,
+            is_user_database=self._refuse is not None,
+        )
 
     def _first_page(self) -> bytes:
         """Return the current image of the database's first page, which has the header.
@@ -334,6 +366,104 @@ class Database:
             yield
         finally:
             self._index.unlock(CHECKPOINT_LOCK)
+
+    # --- abandoned statements ---------------------------------------------------------------------
+    def replace_reader(self, pooled: apsw.Connection, stuck: apsw.Connection) -> apsw.Connection:
+        """Detach the ``pooled`` connection of an abandoned read, and return a new one. Raises apsw.Error.
+
+        If the statement runs on that connection itself, it keeps its read lock until it ends, or until
+        ``leave_abandoned_locks``.
+        """
+        self._snapshots.detach(pooled, stuck)
+        if stuck is pooled:
+            self._abandoned.add(pooled)
+        else:
+            _close_when_idle(pooled)
+        return STATEMENT_SUPERVISOR.retry_on_oom(partial(self._connect, self._extensions, query_only=True))
+
+    def close_abandoned(self, connection: apsw.Connection) -> None:
+        """Close a detached connection, whose statement has finally ended. Thread-safe."""
+        connection.close(True)
+        self._abandoned.discard(connection)
+
+    @property
+    def has_abandoned_locks(self) -> bool:
+        """Whether a statement that cannot be stopped holds a lock in the wal-index. Thread-safe."""
+        return bool(self._abandoned)
+
+    def _detach_writer(self, stuck: apsw.Connection) -> None:
+        """Discard the transaction of the writer thread, whose statement on ``stuck`` was abandoned."""
+        opened = self._require_connections()
+        opened.runner.is_abandoned, self._transaction_start = True, None
+        self._snapshots.detach(None, stuck)
+        opened.writers.abandon_current()
+        self._abandoned.add(opened.writers.current)
+        self._restore_before_batch()
+        self.leave_abandoned_locks()
+
+    def leave_abandoned_locks(self) -> None:
+        """Move to a new wal-index, if abandoned statements hold locks in the current one.
+
+        This rolls back the open transaction, interrupts the reads and waits for them, and leaves the
+        connections closed until they are needed. No commit is lost.
+        """
+        while self._abandoned and not self._closed:
+            self.abort_transaction()
+            try:
+                with self._checkpoint_lock():
+                    was_open = self._connections is not None
+                    self._close_connections()
+                    self.is_dormant |= was_open
+                    self._replace_index()
+            except ReadersBusy:
+                apsw.sleep(_RETRY_MS)
+
+    def _replace_index(self) -> None:
+        """Leave the WAL and the wal-index to the abandoned statements, and continue with copies.
+
+        SQLite changes the wal-index when such a statement finally ends, so breaking its locks would not
+        be enough. The caller has closed the connections, and holds the checkpoint lock, which is also held
+        in the new index. Raises ReadersBusy if the new index cannot be created yet.
+        """
+        owner, index = self._open_new_index()
+        frames, page_count = self._index.frame_and_page_count()
+        release_wal_frame_memory(self._wal)
+        wal = self._wal = self._wal.retire(frames + self._staged_frames)
+        index.initialise(page_count)
+        index.append(1, wal.page_numbers)
+        index.publish(frames, page_count)
+        index.try_lock(CHECKPOINT_LOCK)
+        self._vfs.use_wal(wal)
+        self._snapshots.use_wal(wal)
+        old, self._index = self._index, index
+        old.unmap()
+        self._close_index_owner()
+        self._index_owner = owner
+        self._abandoned.clear()
+
+    def _open_new_index(self) -> tuple[tuple[apsw.Connection, str], WalIndex]:
+        """Return an empty wal-index with its connection and file, which later connections share."""
+        assert self._temporary is not None
+        with ExitStack() as cleanup:
+            try:
+                path = self._temporary.create_named()
+                cleanup.callback(self._temporary.remove, path)
+                cleanup.callback(self._vfs.use_index_of, self._index_owner[1] if self._index_owner else "")
+                self._vfs.use_index_of(path)
+                connection = STATEMENT_SUPERVISOR.retry_on_oom(partial(open_unconfigured, self._vfs, self.path))
+                cleanup.callback(connection.close)
+                assert self._vfs.latest_main_file is not None
+                self._vfs.latest_main_file.xLock(apsw.SQLITE_LOCK_SHARED)
+            except apsw.Error as error:
+                raise ReadersBusy from error
+            index = WalIndex(connection, self.page_size)
+            cleanup.pop_all()
+        return (connection, path), index
+
+    def _close_index_owner(self) -> None:
+        if self._index_owner is not None and self._temporary is not None:
+            self._index_owner[0].close()
+            self._temporary.remove(self._index_owner[1])
 
     # --- positions --------------------------------------------------------------------------------
     def _end(self) -> WalPosition:
@@ -459,12 +589,14 @@ class Database:
 
         Each job is atomic. Readers see the changes immediately, but the changes can still be rolled
         back until ``set_committed`` reports that Raft has committed them. Raises BatchTooLarge if
-        several jobs together would change more than ``max_frames_bytes`` of pages. Nothing has
-        changed then, and the caller may retry with fewer jobs. See ``BatchRunner.run``.
+        several jobs together would change more than ``max_frames_bytes`` of pages, or fail together,
+        for example at COMMIT. Nothing has changed then, and the caller may retry with fewer jobs. See
+        ``BatchRunner.run``.
         """
         runner, before = self._prepare_write()
-        max_frames = max(1, max_frames_bytes // self.page_size)
-        frames, done = self._frame_offset(before), False
+        frames, max_frames, done = self._frame_offset(before), max(1, max_frames_bytes // self.page_size), False
+        if self._refuse is not None:
+            self._restore_before_batch = partial(restore, mark())
         try:
             results = STATEMENT_SUPERVISOR.retry_on_oom(
                 lambda: runner.run(
@@ -478,9 +610,29 @@ class Database:
                 )
             )
             done = True
+        except Exception as error:
+            results = [self._as_refusal(error)]
+            if len(jobs) > 1:
+                raise BatchTooLarge from error
         finally:
-            batch = self._finish_transaction(before, done)
+            if not runner.is_abandoned:
+                self._restore_before_batch = _no_hook
+                batch = self._finish_transaction(before, done)
         return BatchOutcome(results, batch, self._position)
+
+    def _as_refusal(self, error: Exception) -> RequestRefused:
+        """Return the error for the requests of a transaction that ``error`` has rolled back.
+
+        Raises ``error`` if it concerns the member, as every unexpected error in the server's own database does.
+        """
+        is_members = isinstance(error, Fatal) or (isinstance(error, apsw.Error) and concerns_member(error))
+        if self._refuse is None or is_members or self.writer_connections.current.in_transaction:
+            raise error
+        if isinstance(error, OUT_OF_MEMORY_ERRORS):
+            return self._refuse(apsw.SQLITE_NOMEM, "out of memory")
+        if isinstance(error, RequestRefused):
+            return error
+        return self._refuse(getattr(error, "extendedresult", apsw.SQLITE_INTERNAL), f"{type(error).__name__}: {error}")
 
     def _prepare_write(self) -> tuple[BatchRunner, WalPosition]:
         """Prepare the WAL for a new transaction; return the ``BatchRunner`` and the WAL's end."""
@@ -497,6 +649,8 @@ class Database:
         if self._wal.dropped_frames + self._index.max_frame != position.max_frame:
             raise InvariantBroken(detail="the WAL changed outside a batch")
         opened.runner.budget = self.budget
+        if self._refuse is not None:
+            DETACH_ON_ABANDONMENT.set(self._detach_writer)
         return opened.runner, position
 
     def _prune_superseded(self) -> None:
@@ -644,8 +798,7 @@ class Database:
     def commit(self) -> BatchOutcome:
         """Commit the interactive transaction in SQLite, and return its pages for replication.
 
-        Raft has not committed the changes yet. Raises RequestTooLarge after rolling everything
-        back, and InvariantBroken if a deferred foreign key is violated.
+        Raft has not committed the changes yet. Raises Fatal, or a RequestRefused after rolling everything back.
         """
         before, self._transaction_start = self._transaction_start, None
         if before is None:
@@ -654,6 +807,8 @@ class Database:
         try:
             self._require_connections().runner.commit()
             done = True
+        except Exception as error:
+            raise self._as_refusal(error) from error.__cause__
         finally:
             batch = self._finish_transaction(before, done)
         return BatchOutcome([], batch, self._position)
@@ -709,11 +864,13 @@ class Database:
         self.pause_readers()
         with self._checkpoint_lock():
             self._close_connections()
+            self.is_dormant |= was_open  # it stays dormant if the connections cannot be opened
             self._staged_frames = self.staged_batches = 0
+            if self._abandoned:
+                self._replace_index()
             roll_back_frames(self._wal, self._index, self._frame_offset(committed), committed.page_count)
         self._position = committed
         if was_open:
-            self.is_dormant = True  # it stays dormant if the connections cannot be opened
             self.ensure_connections()
         return committed
 
@@ -841,7 +998,6 @@ class Database:
 
         Checkpoint thread only. Raises ReadersBusy during a rollback, and DiskFailed.
         """
-        wal = self._wal
 
         def before_writing(numbers: set[int]) -> None:
             assert end is not None
@@ -850,6 +1006,7 @@ class Database:
                 save({one for one in numbers if one in self._deltas}, self._read_file_page_or_lost)
 
         with self._checkpoint_lock():  # this also prevents a WAL restart
+            wal = self._wal
             end = end or (_hold := self.pin_committed()).position
             if end > self._committed:
                 raise InvariantBroken(detail=f"cannot checkpoint up to {end}: the commit position is {self._committed}")

@@ -256,7 +256,7 @@ class ReadSnapshots:
         try:
             return self._run(session, pages, query)
         finally:
-            if is_single_use:
+            if is_single_use and session in self._connections:
                 self._disconnect(session)
 
     def run_in_write_transaction(
@@ -279,6 +279,24 @@ class ReadSnapshots:
             return run_in_read_transaction(connection, query)
         finally:
             vfs.file.pages = None
+            if self._connections.get(key) != (connection, vfs):  # see ``detach``
+                connection.close(True)
+                vfs.unregister()
+
+    def detach(self, session: apsw.Connection | None, stuck: apsw.Connection) -> None:
+        """Give up the snapshot connection of a reader, or of the writer (None), whose thread was abandoned.
+
+        If it is ``stuck``, the connection of the abandoned statement, then that thread closes it.
+        """
+        if session in self._connections:
+            if self._connections[session][0] is stuck:
+                del self._connections[session]
+            else:
+                self._disconnect(session)
+
+    def use_wal(self, wal: VirtualWal) -> None:
+        """Read frames from ``wal``, the successor of the previous one. No read or checkpoint may be running."""
+        self._wal = wal
 
     def _connect(self, session: apsw.Connection, pages: _PageReader) -> tuple[apsw.Connection, _SnapshotVFS]:
         name = f"{self._vfs.vfs_name}-snapshot-{next(self._serials)}"

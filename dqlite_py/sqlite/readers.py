@@ -9,14 +9,15 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 import apsw
 
 from dqlite_py.errors import InvariantBroken, ReadInterrupted, TooManyRequests
 from dqlite_py.seams import Clock
-from dqlite_py.sqlite.connections import translate_error
-from dqlite_py.sqlite.supervisor import roll_back_transaction
+from dqlite_py.sqlite.connections import Refusal, translate_error
+from dqlite_py.sqlite.supervisor import DETACH_ON_ABANDONMENT, ThreadAbandoned, roll_back_transaction
 
 T = TypeVar("T")
 
@@ -62,6 +63,12 @@ def current_cancellation() -> ReadCancellation:
     return _CURRENT.get()
 
 
+def current_read_cancellation_check() -> Callable[[], bool]:
+    """Return a function that any thread may call to find out whether this thread's current read must end."""
+    stop = _CURRENT.get(None)
+    return bool if stop is None else stop.should_stop
+
+
 def is_read_cancelled() -> bool:
     """Return whether this thread is running a read that must end."""
     stop = _CURRENT.get(None)
@@ -91,16 +98,27 @@ class StreamedRead:
         """Run the query on the reader thread."""
 
 
+class AbandonedReads(Protocol):
+    """The database of a pool, which makes up for a read whose statement cannot be stopped."""
+
+    def replace_reader(self, pooled: apsw.Connection, stuck: apsw.Connection) -> apsw.Connection:
+        """Detach the ``pooled`` connection, and return a new one. The statement runs on ``stuck``."""
+
+    def close_abandoned(self, connection: apsw.Connection) -> None:
+        """Close a detached connection, whose statement has finally ended."""
+
+
 class _Reader:
     """One read connection, with the start time and deadline of its current read."""
 
-    __slots__ = ("_clock", "connection", "deadline_s", "started_s", "stop")
+    __slots__ = ("_clock", "connection", "deadline_s", "is_abandoned", "started_s", "stop")
 
     def __init__(self, connection: apsw.Connection, clock: Clock | None) -> None:
         self._clock = clock
         self.connection = connection
         self.started_s: float | None = None
         self.deadline_s = math.inf
+        self.is_abandoned = False
         self.stop: ReadCancellation | None = None
         connection.set_progress_handler(self.is_stopped, PROGRESS_CHECK_STEPS)
 
@@ -114,7 +132,16 @@ class _Reader:
 class ReaderPool:
     """A fixed pool of read connections. Any thread may use it; each connection runs one read."""
 
-    def __init__(self, connections: Sequence[apsw.Connection], clock: Clock | None, path: str) -> None:
+    def __init__(
+        self,
+        connections: Sequence[apsw.Connection],
+        clock: Clock | None,
+        path: str,
+        database: AbandonedReads,
+        refuse: Refusal | None = None,
+    ) -> None:
+        """Pool ``connections``. ``refuse`` is given for a user's database; see ``translate_error``."""
+        self._database, self._refuse = database, refuse
         self._all = [_Reader(connection, clock) for connection in connections]
         self._idle = deque(self._all)
         self._clock = clock
@@ -154,14 +181,32 @@ class ReaderPool:
             reader.stop = stop
             if stop is not None:
                 _CURRENT.set(stop)
+                DETACH_ON_ABANDONMENT.set(partial(self._replace, reader))
             if isinstance(query, StreamedRead):
                 query.on_start(stop)
             reader.deadline_s = reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
             return self._run(reader.connection, query, first_step)
         finally:
             if taken:
+                if taken[0].is_abandoned:  # whatever the query has raised while it unwound
+                    self._database.close_abandoned(taken[0].connection)
+                    raise ThreadAbandoned
                 taken[0].started_s = taken[0].stop = None
                 self._idle.append(taken[0])
+
+    def _replace(self, reader: _Reader, stuck: apsw.Connection) -> None:
+        """Replace a reader whose statement on ``stuck`` was abandoned. The pool shrinks if that fails."""
+        reader.is_abandoned, reader.started_s = True, None
+        while self._interrupting:  # its connection may be closed below
+            apsw.sleep(1)
+        try:
+            fresh = _Reader(self._database.replace_reader(reader.connection, stuck), self._clock)
+            self._all.append(fresh)
+            self._idle.append(fresh)
+        except apsw.Error as error:
+            raise translate_error(error, self._path, self._refuse) from error
+        finally:
+            self._all.remove(reader)
 
     def _run(
         self, connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], None] | None
@@ -171,7 +216,7 @@ class ReaderPool:
         except apsw.InterruptError as error:
             raise ReadInterrupted from error
         except apsw.Error as error:
-            raise translate_error(error, self._path) from error
+            raise translate_error(error, self._path, self._refuse) from error
         if connection.txn_state("main") != apsw.SQLITE_TXN_NONE:
             raise InvariantBroken(detail="a query left its read transaction open")
         return result

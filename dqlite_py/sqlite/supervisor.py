@@ -9,6 +9,7 @@ There are no locks: each shared operation is a single attribute access or a sing
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Final, Protocol, TypeVar
 
@@ -28,6 +29,18 @@ class OutOfMemory(StatementFailed):
 OUT_OF_MEMORY_ERRORS: Final = (apsw.NoMemError, MemoryError, OutOfMemory)
 
 
+class ThreadAbandoned(BaseException):
+    """The thread has returned from an abandoned statement, and another thread has taken over its work.
+
+    It must unwind without touching anything that it shared, so no handler of errors may catch this.
+    """
+
+
+# Detaches the connection that it receives, and everything else that the current thread holds, from
+# their database. It runs on the thread that takes over if this thread's statement is abandoned.
+DETACH_ON_ABANDONMENT: Final[ContextVar[Callable[[apsw.Connection], None] | None]] = ContextVar("detach", default=None)
+
+
 class StopReason(Enum):
     """Why a statement was stopped."""
 
@@ -37,6 +50,8 @@ class StopReason(Enum):
 
 class StatementDeadline(Protocol):
     """The CPU time limit of a statement. Both methods can be called from any thread."""
+
+    tenant: str  # the user whose statement it is, or its database if there are no users
 
     def is_overdue(self) -> bool:
         """Return whether the statement must end."""
@@ -48,21 +63,26 @@ class StatementDeadline(Protocol):
 class SupervisedStatement:
     """A running user statement that another thread can stop if it uses too much time or memory."""
 
-    __slots__ = ("_connection", "_is_active", "_is_stopping", "deadline", "start_bytes", "stop_reason")
+    __slots__ = (
+        "_connection", "_is_active", "_is_detached", "_is_stopping", "deadline", "detach_connection", "is_abandoned",
+        "sql", "start_bytes", "stop_reason",
+    )  # fmt: skip
 
-    def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None) -> None:
-        self._connection = connection
+    def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str) -> None:
+        self._connection, self.sql = connection, sql
         self._is_active, self._is_stopping = True, False
+        self.is_abandoned = self._is_detached = False
+        self.detach_connection = DETACH_ON_ABANDONMENT.get()
         self.deadline = deadline
         self.start_bytes = apsw.memory_used()
         self.stop_reason: StopReason | None = None
 
-    def stop(self, reason: StopReason) -> None:
+    def stop(self, reason: StopReason | None) -> None:
         """End the statement as soon as SQLite allows. Only the watchdog thread calls this.
 
         SQLite checks for an interrupt only at jumps in its bytecode, and evaluating an expression
         involves none. Call this repeatedly, because SQLite ignores an interrupt that arrives before
-        the statement's first step.
+        the statement's first step. Without a ``reason``, the statement raises apsw.InterruptError.
         """
         self._is_stopping = True
         try:
@@ -72,16 +92,38 @@ class SupervisedStatement:
         finally:
             self._is_stopping = False
 
+    def abandon(self, replace_thread: Callable[[], None]) -> None:
+        """Give up on a stopped statement, unless it has finished. Only the watchdog thread calls this.
+
+        ``replace_thread`` must start a thread that calls ``detach``. Until then, ``finish`` blocks.
+        """
+        self._is_stopping = True
+        try:
+            if self._is_active:
+                replace_thread()
+                STATEMENT_SUPERVISOR.abandoned.add(self)
+                self.is_abandoned = True
+        finally:
+            self._is_stopping = False
+
+    def detach(self) -> None:
+        """Detach the abandoned statement from its database, so that it holds up no other work."""
+        try:
+            if self.detach_connection is not None:
+                self.detach_connection(self._connection)
+        finally:
+            self._is_detached = True
+
     @property
     def is_interrupted(self) -> bool:
         """Whether another thread has interrupted the statement. Read only by its own thread."""
         return self.stop_reason is not None or self._connection.is_interrupted
 
     def finish(self) -> None:
-        """End supervision of the statement. Later calls of ``stop`` do nothing."""
+        """End supervision of the statement. Later calls of ``stop`` and ``abandon`` do nothing."""
         # ``stop`` sets its flag before it reads this one, so one of the two threads sees the other.
         self._is_active = False
-        while self._is_stopping:
+        while self._is_stopping or (self.is_abandoned and not self._is_detached):
             apsw.sleep(1)
 
 
@@ -94,6 +136,7 @@ class StatementSupervisor:
         # program that may use the same library, and only growth during a statement counts.
         self.owns_heap = False
         self.running: set[SupervisedStatement] = set()
+        self.abandoned: set[SupervisedStatement] = set()  # those of ``running`` that the watchdog has given up on
         self.has_watchdog = False  # a watchdog chooses the statement to stop when memory is short
         self.wake_watchdog: Callable[[], None] | None = None  # set while the watchdog is idle
         self._hard_limit_bytes = 0
@@ -124,9 +167,11 @@ class StatementSupervisor:
         """Whether all user statements must end because the server needs their memory."""
         return bool(self._preempting)
 
-    def start(self, connection: apsw.Connection, deadline: StatementDeadline | None) -> SupervisedStatement:
+    def start(
+        self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str = ""
+    ) -> SupervisedStatement:
         """Register a statement that is about to be compiled. The caller calls ``finish``."""
-        execution = SupervisedStatement(connection, deadline)
+        execution = SupervisedStatement(connection, deadline, sql)
         if not self.running:
             # Small statements must work even if schemas and caches have filled the budget.
             budget_bytes = self.budget_bytes
@@ -142,11 +187,17 @@ class StatementSupervisor:
         """Unregister a statement. Idempotent."""
         execution.finish()
         self.running.discard(execution)
+        if execution.is_abandoned:
+            self.abandoned.discard(execution)
         self.apply_hard_heap_limit()
 
     def is_interrupted(self, deadline: StatementDeadline) -> bool:
         """Return whether the running statement whose time limit is ``deadline`` was interrupted."""
         return any(one.deadline is deadline and one.is_interrupted for one in list(self.running))
+
+    def abandoned_texts(self, tenant: str) -> list[str]:
+        """Return the abandoned statements of a user, or of a database without users, that still run."""
+        return [one.sql for one in list(self.abandoned) if one.deadline is not None and one.deadline.tenant == tenant]
 
     def has_heap_grown(self, execution: SupervisedStatement) -> bool:
         """Return whether the heap has grown noticeably since a statement began."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -59,6 +60,21 @@ class TemporaryFiles:
         if is_journal:
             return NoLockVFSFile(_StatementJournal(partial(self._open, self._require_journal_space)), None)
         return NoLockVFSFile(self._open(self._require_space), None)
+
+    def create_named(self) -> str:
+        """Create an empty file, and return its path. The caller removes it. Raises TemporaryFileFailed."""
+        path = f"{self._directory}/sqlite-{next(_serial)}"
+        try:
+            self._disk.mkdir(self._directory)
+            self._disk.open(path, create=True).close()
+        except OSError as error:
+            raise _failure(error) from error
+        return path
+
+    def remove(self, path: str) -> None:
+        """Remove a file that ``create_named`` has created."""
+        with suppress(OSError):  # the next start removes it
+            self._disk.unlink(path)
 
     def _open(self, require_space: Callable[[int], None] | None) -> DiskFile:
         serial = next(_serial)

@@ -77,6 +77,7 @@ class WriterConnections:
         self.current = self._shared = connect()
         self._active: PrivateWriter | None = None  # of the open transaction
         self.private: dict[PrivateWriter, None] = {}
+        self._is_abandoned = False
 
     def replace_after_transaction(self) -> None:
         """Ensure that no other client ever uses the open transaction's connection. Raises apsw.Error."""
@@ -139,12 +140,29 @@ class WriterConnections:
 
     def close(self) -> None:
         """Close all connections."""
+        if self._is_abandoned:
+            return
         if self._active is not None:
             self._active.is_discarded = True
         self.end_transaction(is_committed=False)
         for writer in list(self.private):
             self._close(writer)
         self._shared.close()
+
+    def abandon_current(self) -> None:
+        """Close all connections but ``current``, on which an abandoned thread still runs a statement.
+
+        That thread closes it. Its client's temporary tables are lost at once.
+        """
+        if self._active is not None:
+            del self.private[self._active]
+            self._active.is_closed = True
+            self._active.on_close()
+        for writer in list(self.private):
+            self._close(writer)
+        if self._shared is not self.current:
+            self._shared.close()
+        self._is_abandoned = True
 
     def _close(self, writer: PrivateWriter) -> None:
         del self.private[writer]

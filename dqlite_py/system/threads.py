@@ -6,10 +6,12 @@ They implement the ``seams.Worker`` interface, which tests replace with a fake.
 from __future__ import annotations
 
 import asyncio
+import os
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from dqlite_py.errors import ServerStopped, TooManyRequests
@@ -23,18 +25,28 @@ MAX_QUEUED_JOBS = 10_000
 """The limit of a worker's queue. Callers stay far below it; it only catches bugs."""
 
 STACK_BYTES = 16 << 20
-"""Address space for a thread's stack; ``sqlite.nesting`` keeps SQLite's recursion within it."""
+"""Address space for a thread's stack; ``user_sql.nesting`` keeps SQLite's recursion within it."""
 
 _ENDED_POLL_S = 0.002
+# Not the lowest priority, because the thread needs the GIL and SQLite's mutexes before it ends.
+_ABANDONED_NICENESS = 10
+_STACK_SIZE_LOCK = threading.Lock()  # the setting is global
 
 
 def _start(thread: threading.Thread) -> None:
     """Start a thread with a stack of ``STACK_BYTES``, whatever the default of the process is."""
-    before_bytes = threading.stack_size(STACK_BYTES)
-    try:
-        thread.start()
-    finally:
-        threading.stack_size(before_bytes)
+    with _STACK_SIZE_LOCK:
+        before_bytes = threading.stack_size(STACK_BYTES)
+        try:
+            thread.start()
+        finally:
+            threading.stack_size(before_bytes)
+
+
+class WorkerThread(threading.Thread):
+    """A thread that runs the jobs of ``worker``."""
+
+    worker: ThreadWorker
 
 
 class _Outbox:
@@ -95,7 +107,9 @@ class ThreadWorker:
         self._closed = False
         self._pending_jobs = 0  # jobs whose future is not done; only the event loop changes it
         self._name = name
-        self._thread: threading.Thread | None = None
+        self._thread: WorkerThread | None = None
+        self._abandoned: list[WorkerThread] = []  # earlier threads that may still run; see ``abandon_job``
+        self._running: asyncio.Future[Any] | None = None  # the future of the thread's current job
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Queue ``job`` from the event loop, and return a future for its result or exception.
@@ -108,8 +122,7 @@ class ThreadWorker:
         if self._jobs.qsize() >= MAX_QUEUED_JOBS:
             raise TooManyRequests
         if self._thread is None:
-            self._thread = threading.Thread(target=self._serve, name=self._name, daemon=False)
-            _start(self._thread)
+            self._start_thread([])
         future: asyncio.Future[T] = self._loop.create_future()
         self._pending_jobs += 1
         self._jobs.put((future, job))
@@ -131,6 +144,26 @@ class ThreadWorker:
             future.set_result(result)
         return future
 
+    def _start_thread(self, first_jobs: list[_Job], predecessor: threading.Thread | None = None) -> None:
+        thread = WorkerThread(target=self._serve, args=(first_jobs, predecessor), name=self._name, daemon=False)
+        thread.worker, self._thread = self, thread
+        _start(thread)
+
+    def abandon_job(self, substitute: Callable[[], object], *, may_overlap: bool) -> None:
+        """Give up on the running job, and complete its future with the outcome of ``substitute`` instead.
+
+        ``substitute`` and all later jobs run on a new thread. Without ``may_overlap``, the later jobs
+        still wait for the abandoned one. The old thread gets a low priority, and ends with its job.
+        Any thread may call this, but must ensure that the job does not end during the call.
+        """
+        old, future = self._thread, self._running
+        assert old is not None
+        assert future is not None
+        self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), old]
+        with suppress(OSError):  # the process may already have a lower priority, or may not change it
+            os.setpriority(os.PRIO_PROCESS, old.native_id or -1, _ABANDONED_NICENESS)
+        self._start_thread([(future, substitute)], None if may_overlap else old)
+
     def close(self) -> None:
         """Refuse further jobs; those already queued still run, then the thread ends."""
         if not self._closed:
@@ -143,28 +176,41 @@ class ThreadWorker:
         return self._closed and self.join(0.0)
 
     def join(self, timeout_s: float | None = None) -> bool:
-        """Block until the thread has ended; return whether it has. Call ``close`` first."""
-        if self._thread is None:
-            return True
-        self._thread.join(timeout_s)
-        return not self._thread.is_alive()
+        """Block until its threads have ended, up to ``timeout_s`` each; return whether they have.
 
-    def _serve(self) -> None:
+        Call ``close`` first.
+        """
+        threads = [] if self._thread is None else [self._thread, *self._abandoned]
+        for thread in threads:
+            if thread.is_alive():
+                thread.join(timeout_s)
+        return not any(thread.is_alive() for thread in threads)
+
+    def _serve(self, first_jobs: list[_Job], predecessor: threading.Thread | None) -> None:
         time_slices.enable_slicing_for_thread()
-        while (item := self._jobs.get()) is not None:
+        thread = threading.current_thread()
+        while (item := first_jobs.pop() if first_jobs else self._jobs.get()) is not None:
             future, job = item
+            self._running = future
             try:
                 try:
                     result = job()
                 finally:
                     time_slices.release_slice()
             except BaseException as error:  # the waiting coroutine must receive it
+                if thread is not self._thread:
+                    return
                 self._outbox.post(self._failed, future, error)
             else:
+                if thread is not self._thread:
+                    return
                 self._outbox.post(self._ended, future, result)
                 del result
             # Until the next job arrives this frame must not keep the last one's objects alive.
+            self._running = None
             del item, future, job
+            if predecessor is not None:
+                predecessor.join()
 
     def _ended(self, future: asyncio.Future[Any], result: object) -> None:
         self._pending_jobs -= 1

@@ -8,7 +8,8 @@ temporary objects only on a connection that belongs to one client.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import cache
 from itertools import pairwise
 from typing import Any, Final, Protocol
 
@@ -16,6 +17,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.writers import is_private
+from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX, is_server_object
 from dqlite_py.user_sql import django_functions
 from dqlite_py.user_sql.change_log import RETENTION_QUERY, ChangeLog
 from dqlite_py.user_sql.connection_limits import MAX_VALUE_BYTES, ConnectionLimits
@@ -25,13 +27,13 @@ from dqlite_py.user_sql.inline_limits import MAX_INLINE_CALLS, NON_INLINE_PRAGMA
 from dqlite_py.user_sql.nesting import MAX_NESTED_WRITES
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.user_sql.reindex import SchemaCache
+from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE, ReservedNames, mentions_server_object
 from dqlite_py.user_sql.schema_identity import SchemaHasher
 from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, TableAccess
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
 # Marks users' statements in apsw's cache; see ``Authorizer``.
 USER_STATEMENT_FLAG = apsw.SQLITE_PREPARE_PERSISTENT
-SERVER_TABLE_PREFIX = "_dqlite_"
 SQLITE_TABLE_PREFIX = "sqlite_"
 MAX_STATEMENT_BYTES = 4 << 20
 # The server's own statements name these built-in tables as in ``temp.dbstat``. SQLite finds a built-in
@@ -46,6 +48,8 @@ BUILT_IN_TABLE_NAMES: Final = frozenset(
 _ALLOWED_MODULES = frozenset(("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly"))
 _DENIED_FUNCTIONS = frozenset(("load_extension", "fts3_tokenizer"))
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
+_ON_COLUMNS: Final = (apsw.SQLITE_READ, apsw.SQLITE_UPDATE)  # their second argument is a column
+_NO_CONTEXT: Final = nullcontext()
 _TEMPORARY = frozenset(
     (
         apsw.SQLITE_CREATE_TEMP_INDEX,
@@ -107,6 +111,14 @@ _FIXED_PRAGMAS: Final = {
     "full_column_names": False, "legacy_file_format": False, "reverse_unordered_selects": False,
     "short_column_names": True, "trusted_schema": False, "writable_schema": False,
 }  # fmt: skip
+# The pragmas that only report something when they have no value.
+_READABLE_PRAGMAS: Final = frozenset(
+    (
+        *_REPORTING_PRAGMAS, *_IGNORED_PRAGMAS, *_FIXED_PRAGMAS, *_CONNECTION_PRAGMAS, "collation_list",
+        "compile_options", "data_version", "freelist_count", "function_list", "module_list", "page_count",
+        "pragma_list", "query_only", "schema_version", "temp_store_directory",
+    )
+)  # fmt: skip
 _WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
@@ -206,6 +218,10 @@ class ClientHooks(Protocol):
         """Raise apsw.Error if the statement that has just run must be undone."""
 
 
+class _ServerTableDenied(apsw.AuthError):
+    extendedresult = apsw.SQLITE_AUTH
+
+
 class Authorizer:
     """The SQLite authorizer of one connection, which decides what users' statements may do.
 
@@ -229,7 +245,8 @@ class Authorizer:
         self._schema = SchemaCache(self.schema_hash)
         self._parameters: Any = ()
         self._writes = self._calls = 0  # write operations and function calls seen while compiling the statement
-        self._joins_server_table: bool | None = None  # None until SQLite compiles the statement
+        self.reserved_names = ReservedNames()  # of the schema at the last refresh
+        self._reserved_names_token: int | None = None
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
         self.extensions = ExtensionGuard(connection)
@@ -244,14 +261,22 @@ class Authorizer:
         self.should_stop: Callable[[], bool] = bool  # whether the statement must end
 
     def begin(self, text: str, parameters: Any) -> None:
-        """Enable authorization for a user's statement, which may already be compiled and cached."""
-        cache, self._writes, self._calls, self._joins_server_table = self._access_cache, 0, 0, None
-        self.table_access = cache.pop(text) if text in cache else TableAccess()
+        """Enable authorization for a user's statement, which may already be compiled and cached.
+
+        Raises apsw.AuthError if its program would read one of the server's tables.
+        """
+        cache, self._writes, self._calls = self._access_cache, 0, 0
+        self.table_access = cache.pop(text) if text in cache else TableAccess(mentions_server_object(text))
         if len(text) <= _MAX_CACHED_SQL_BYTES:  # SQLite compiles longer ones every time
             cache[text] = self.table_access
         if len(cache) > MAX_CACHED_STATEMENTS:
             del cache[next(iter(cache))]
-        self.enabled, self.denial_reason, self.sql, self._parameters = True, "", text, parameters
+        self.denial_reason, self.sql, self._parameters = "", text, parameters
+        if self.table_access.mentions_server_object or self.reserved_names.misuses:
+            self.refresh_schema(self._connection)
+            if self.reserved_names.is_opened_by(self._connection, text, parameters):
+                raise _ServerTableDenied(RESERVED_MESSAGE)
+        self.enabled = True
 
     def end(self) -> None:
         """Disable authorization after a user's statement has ended."""
@@ -351,9 +376,36 @@ class Authorizer:
         try:
             token = self._schema.refresh(connection)
             self.limits.refresh_schema(token)
+            if token != self._reserved_names_token:
+                self.reserved_names, self._reserved_names_token = ReservedNames(connection), token
             self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
         finally:
             self.enabled = was_enabled
+
+    def writing_server_tables(self) -> AbstractContextManager[None]:
+        """Return a context in which the server's writes to its own tables run no foreign key action or trigger.
+
+        Switching these off recompiles every statement. That is done only if the schema had a use of a
+        reserved name at its last refresh; otherwise there is nothing to run.
+        """
+        return self._without_actions() if self.reserved_names.misuses else _NO_CONTEXT
+
+    @contextmanager
+    def _without_actions(self) -> Iterator[None]:
+        options = (apsw.SQLITE_DBCONFIG_ENABLE_FKEY, apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER)
+        before = {option: self._connection.config(option, -1) for option in options}
+        try:
+            for option in options:
+                self._connection.config(option, 0)
+            yield
+        finally:
+            for option, value in before.items():
+                self._connection.config(option, value)
+
+    @contextmanager
+    def _writing_change_log(self) -> Iterator[None]:
+        with self.state.preserve_client_counters(), self.writing_server_tables():
+            yield
 
     def limit_statement_cache(self, max_bytes: int) -> None:
         """Forget all cached statements if they use more than ``max_bytes``. Raises apsw.Error."""
@@ -429,7 +481,7 @@ class Authorizer:
         Returns the connection's ``ChangeLog``, or None if the database's change log is disabled.
         """
         if self._log is None:
-            self._log = ChangeLog(connection, self.state.preserve_client_counters, self.schema_hash)
+            self._log = ChangeLog(connection, self._writing_change_log, self.schema_hash)
         return self._log if self._log.begin() else None
 
     def __call__(
@@ -443,9 +495,7 @@ class Authorizer:
             self._internal_calls += 1
             return apsw.SQLITE_OK
         self.call_count += 1
-        if self._joins_server_table is None:
-            self._joins_server_table = _may_join_server_table(self.sql)
-        refusal = self._denial(operation, first or "", second or "", database)
+        refusal = self._denial(operation, first or "", second, database)
         if self.extensions.protected and not refusal and not _is_on_temporary_table(operation, first, database):
             refusal = self.extensions.shadow_denial(operation, first or "", second or "", self.sql, source)
         if refusal:
@@ -456,15 +506,15 @@ class Authorizer:
             return self.client_functions.authorize(operation, first, second, database, source)
         return apsw.SQLITE_OK
 
-    def _denial(self, operation: int, first: str, second: str, database: str | None) -> str:
+    def _denial(self, operation: int, first: str, argument: str | None, database: str | None) -> str:
         """Return why the operation is denied, or an empty string if it is allowed."""
         if operation in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX):
             return ""  # these may apply to all tables, including the server's
-        # SQLite does not pass the new name of a renamed table.
-        renames = operation == apsw.SQLITE_ALTER_TABLE and SERVER_TABLE_PREFIX in self.sql.lower()
-        is_named = first.lower().startswith(SERVER_TABLE_PREFIX) or second.lower().startswith(SERVER_TABLE_PREFIX)
-        if renames or is_named or self._joins_server_table:
-            return f"table names that begin with {SERVER_TABLE_PREFIX} are reserved for the server"
+        second = argument or ""
+        if is_server_object(first) or (operation not in _ON_COLUMNS and is_server_object(second)):
+            # Dropping a table looks up the parents of its foreign keys.
+            is_dropping = operation == apsw.SQLITE_READ and sqltext.analyze(self.sql).first_word == "DROP"
+            return "" if is_dropping else RESERVED_MESSAGE
         if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
             return ""
         if operation in _WRITES:
@@ -477,14 +527,7 @@ class Authorizer:
                 return "this query must run on a thread"
             return f"{second}() is not available" if second.lower() in _DENIED_FUNCTIONS else ""
         if operation == apsw.SQLITE_PRAGMA:
-            name, argument = first.lower(), second.lower()
-            if self.inline_limits is not None and name in NON_INLINE_PRAGMAS:
-                return "this pragma must run on a thread"
-            if name == "foreign_keys" and sqltext.Pragma(None, name, second).is_on == self.state.enforces_foreign_keys:
-                return ""
-            if database == "temp" and argument and name in _WRITE_PRAGMAS and not is_private(self._connection):
-                return _TEMPORARIES
-            return _pragma_denial(name, argument)
+            return self._pragma_denial(sqltext.fold_case(first), argument, database)
         if operation == apsw.SQLITE_TRANSACTION:
             return f"{first} is not allowed in this request: {_ONE_REQUEST}"
         if operation == apsw.SQLITE_SAVEPOINT:
@@ -501,6 +544,23 @@ class Authorizer:
         if operation in _TEMPORARY or _schema_of(operation, first, database) == "temp":
             return self._temporary_denial(operation, first)
         return ""
+
+    def _pragma_denial(self, name: str, value: str | None, database: str | None) -> str:
+        """Return why a pragma is denied, or an empty string. An empty ``value`` is a value too."""
+        if self.inline_limits is not None and name in NON_INLINE_PRAGMAS:
+            return "this pragma must run on a thread"
+        if name in _WRITE_PRAGMAS:
+            is_temporary = database == "temp" and value is not None and not is_private(self._connection)
+            return _TEMPORARIES if is_temporary else ""
+        if name in _QUERY_PRAGMAS:
+            return ""
+        if value is None:
+            is_allowed = name in _READABLE_PRAGMAS or name not in _sqlite_pragmas()  # SQLite ignores unknown ones
+        elif name == "foreign_keys":
+            is_allowed = sqltext.Pragma(None, name, value).is_on == self.state.enforces_foreign_keys
+        else:
+            is_allowed = (name, value.lower()) == _JOURNAL_MODE_WAL
+        return "" if is_allowed and name != "change_log" else _explain_pragma_denial(name, value or "")
 
     def _words(self) -> list[str]:
         return [word.strip("\"'`[]") for word in sqltext.token_texts(self.sql.lower()) if word != ";"]
@@ -533,17 +593,22 @@ def schema_hash(connection: object) -> int:
     return Authorizer.for_connection(connection).schema_hash()
 
 
-def _may_join_server_table(sql: str) -> bool:
-    """Return whether a statement names a table of the server, and has a join with USING or NATURAL.
+def writing_server_tables(connection: object, *, refresh: bool = False) -> AbstractContextManager[None]:
+    """Return ``Authorizer.writing_server_tables`` for ``connection``.
 
-    SQLite does not authorize the columns that such a join compares. Unlike the compiled program, the
-    text also shows the joins of a view or a trigger that is being created.
+    Pass ``refresh`` unless a user's statement has already run on it in the current transaction.
     """
-    if SERVER_TABLE_PREFIX not in sql.lower():
-        return False
-    words = set(sqltext.token_texts(sqltext.fold_case(sql)))
-    is_named = any(name.startswith(SERVER_TABLE_PREFIX) and name.isidentifier() for name in map(sqltext.unquote, words))
-    return is_named and not words.isdisjoint(("using", "natural"))
+    assert isinstance(connection, apsw.Connection)
+    authorizer = Authorizer.for_connection(connection)
+    if refresh:
+        authorizer.refresh_schema(connection)
+    return authorizer.writing_server_tables()
+
+
+@cache
+def _sqlite_pragmas() -> frozenset[str]:
+    with closing(apsw.Connection(":memory:")) as connection:
+        return frozenset(str(name) for (name,) in connection.execute("PRAGMA pragma_list"))
 
 
 def _schema_of(operation: int, first: str | None, database: str | None) -> str | None:
@@ -556,15 +621,13 @@ def _is_on_temporary_table(operation: int, first: str | None, database: str | No
     return operation != apsw.SQLITE_CREATE_TEMP_TRIGGER and _schema_of(operation, first, database) == "temp"
 
 
-def _pragma_denial(name: str, argument: str) -> str:
+def _explain_pragma_denial(name: str, argument: str) -> str:
     if name == "database_list":  # as a statement, ``rewrite_for_replication`` has replaced it
         return "the path of the database file is not available; the only schema is main"
     if name == "change_log":  # when it only reads, it was replaced too
         return "PRAGMA change_log=... must be the only statement of its request, outside a transaction"
-    if not argument or name in _QUERY_PRAGMAS or name in _WRITE_PRAGMAS or (name, argument) == _JOURNAL_MODE_WAL:
-        return ""
     if name in _CONNECTION_PRAGMAS:
-        over_http = f", or add `{name}={argument}` to the HTTP URL" if name == _CONNECTION_PRAGMAS[0] else ""
+        over_http = f", or add `{name}={argument.lower()}` to the HTTP URL" if name == _CONNECTION_PRAGMAS[0] else ""
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
         return f"PRAGMA {name} is not allowed: to load a dump, POST it to /db/load, or use `.restore FILE` in the shell"

@@ -50,6 +50,8 @@ class InlineLimits:
     tables.
     """
 
+    tenant = ""  # a statement on the event loop is never abandoned
+
     def __init__(self, connection: apsw.Connection, authorizer: InlineLimitsAuthorizer) -> None:
         self._authorizer = authorizer
         self._progress_checks = self._watchdog_checks = 0

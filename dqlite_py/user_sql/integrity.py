@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final
 
 import apsw
@@ -34,21 +33,6 @@ def database_problems(connection: Any) -> list[str]:
         query = "SELECT name FROM sqlite_schema WHERE type = 'table'"
         tables = [name for (name,) in connection.execute(query)]
         return [problem for name in tables for problem in table_problems(connection, name) or ()]
-
-
-def is_structure_sound(connection: Any) -> bool:
-    """Return whether all pages and records are well formed, regardless of their content."""
-    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage"
-    try:
-        for (table,) in connection.execute(query).fetchall():
-            # The table needs a function that the server lacks.
-            with suppress(apsw.SQLError, apsw.TooBigError):
-                problems = _problems(connection, f"PRAGMA main.quick_check({quote_identifier(table)})")
-                if any(problem.startswith(STRUCTURAL_PROBLEM_PREFIX) for problem in problems):
-                    return False
-    except (apsw.CorruptError, apsw.NotADBError):
-        return False
-    return True
 
 
 def _is_of_virtual_table(error: apsw.CorruptError) -> bool:

@@ -13,7 +13,6 @@ its table under the server's.
 from __future__ import annotations
 
 import errno
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
@@ -27,12 +26,14 @@ from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX, is_server_object
 from dqlite_py.user_sql import btrees, reindex
-from dqlite_py.user_sql.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.btrees import BTree, Connection, SchemaRow
 from dqlite_py.user_sql.connection_limits import schema_text_bytes
 from dqlite_py.user_sql.integrity import table_problems
 from dqlite_py.user_sql.nesting import tokenize
+from dqlite_py.user_sql.reserved_names import ReservedNames
 from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
 
@@ -59,7 +60,6 @@ _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
-_SERVER_TABLES: Final = re.compile(rf"{SERVER_TABLE_PREFIX}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)")
 _TOO_EXPENSIVE: Final = "checking it took too much time or memory"
 _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
 _REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
@@ -145,8 +145,8 @@ class RestoreImage:
                 _require_small_schema(schema_text_bytes(source))
                 all_rows = btrees.schema_rows(source)
                 all_trees = btrees.describe_btrees(source, all_rows)
-                rows = _user_objects(all_rows)
-                trees = [tree for tree in all_trees if not _is_server_object(tree.schema_row.table)]
+                rows = [row for row in all_rows if not is_server_object(row.table)]
+                trees = [tree for tree in all_trees if not is_server_object(tree.schema_row.table)]
                 _check_fts5_tables(rows)
                 is_utf8 = source.pragma("encoding") == "UTF-8"
                 _require_schema_within_limits(source)
@@ -229,9 +229,10 @@ class RestoreImage:
         of the restore is appended. ``session`` is the writer connection of the live database.
         Returns the file's size in bytes. Raises StatementError, or apsw.Error if ``session`` fails.
         """
-        objects = session.execute(_SERVER_OBJECTS).fetchall()
+        objects = [row for row in session.execute(_SERVER_OBJECTS).fetchall() if is_server_object(row[1])]
         old_log = Authorizer.for_connection(session).begin_change_log(session)
         with self._connect(PREPARED_FILE) as target:
+            _require_no_new_reserved_names(target, session)
             with as_restore_errors():
                 target.execute("BEGIN")
                 for sql in (sql for kind, _, sql in objects if kind != "trigger"):
@@ -308,23 +309,16 @@ def _require_small_schema(size_bytes: int) -> None:
         raise restore_error(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
 
 
-def _is_server_object(name: str) -> bool:
-    return name.lower().startswith(SERVER_TABLE_PREFIX)
+def _require_no_new_reserved_names(target: Connection, session: Connection) -> None:
+    """Raise StatementError if the file uses a reserved name, unless the live database does so too.
 
-
-def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
-    """Return the ``sqlite_schema`` rows of an upload without the internal ``_dqlite_`` tables.
-
-    A backup or a snapshot contains those tables. Raises StatementError if any other object has that
-    reserved prefix.
+    A database to which an earlier release has added such an object can therefore be restored from its backups.
     """
-    kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
-    for row in kept:
-        if _is_server_object(row.name):
-            prefix = SERVER_TABLE_PREFIX
-            reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {prefix}"
-            raise restore_error(apsw.SQLITE_AUTH, reason)
-    return kept
+    with as_restore_errors():
+        misuses = ReservedNames(target).misuses
+    if added := misuses - ReservedNames(session).misuses:
+        reason = f"it has {min(added)}, but {SERVER_TABLE_PREFIX} is a reserved prefix"
+        raise restore_error(apsw.SQLITE_AUTH, reason, "Rename or drop that object in a copy of the file")
 
 
 def _words(sql: str | None) -> list[str]:

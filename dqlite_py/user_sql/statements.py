@@ -11,19 +11,21 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from dqlite_py.errors import RequestRefused
+from dqlite_py.errors import StatementFailed
 from dqlite_py.pb.sql_pb2 import Reason
+from dqlite_py.sqlite.connections import concerns_member, is_out_of_memory
 from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,
     StatementDeadline,
     StopReason,
     SupervisedStatement,
+    ThreadAbandoned,
     roll_back_transaction,
 )
 from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
+from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import (
     NO_SAVEPOINTS_MESSAGE,
-    SERVER_TABLE_PREFIX,
     SQLITE_TABLE_PREFIX,
     USER_STATEMENT_FLAG,
     Authorizer,
@@ -40,12 +42,11 @@ from dqlite_py.user_sql.columns import (
 from dqlite_py.user_sql.connection_limits import largest_constant_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
-from dqlite_py.user_sql.integrity import is_structure_sound
 from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.user_sql.programs import RegisteredNames
+from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE
 from dqlite_py.user_sql.table_access import NO_TABLES, TableAccess, TableSet
-from dqlite_py.vfs.checksums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
 Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
@@ -90,12 +91,11 @@ _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Py
 _MAX_MESSAGE_CHARACTERS: Final = 64 << 10
 _MAX_VALUES_BOUND_BY_NAME: Final = 200
 _DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
-# A statement never causes these errors. It can cause corruption of a virtual table, and
-# SQLITE_FULL: a transaction writes no file, but a table can run out of rowids.
-_STORAGE_ERRORS = (apsw.IOError, apsw.CantOpenError, apsw.NotADBError)
+MAX_ABANDONED_STATEMENTS: Final = 8  # of one user on one member; each has a thread
+MAX_ABANDONED_REPEATS: Final = 2  # with the same text, so that a client's retries do not use up that share
 
 
-class StatementError(RequestRefused):
+class StatementError(StatementFailed):
     """SQLite rejected a user's statement, or its result exceeds a limit.
 
     ``code`` is SQLite's extended result code. ``offset`` is the position of the error in the
@@ -117,6 +117,24 @@ class StatementError(RequestRefused):
         """The name of the result code, such as SQLITE_CONSTRAINT_UNIQUE."""
         names = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
         return str(next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR"))
+
+
+class StatementAbandoned(StatementError):
+    """A statement did not end when it had to. Its transaction is rolled back, but its thread keeps running."""
+
+
+def abandoned_statement_error() -> StatementAbandoned:
+    """Return the error for the request of a statement that the watchdog has abandoned."""
+    message = (
+        "interrupted: the statement took too long, in a function call or an expression that SQLite cannot stop. "
+        "Use smaller arguments"
+    )
+    return StatementAbandoned(code=SQLITE_INTERRUPT, message=message, statement=0, offset=-1)
+
+
+def request_error(code: int, message: str) -> StatementError:
+    """Return the error for a request that failed outside of its own statements, for example at COMMIT."""
+    return StatementError(code=code, message=message[:_MAX_MESSAGE_CHARACTERS], statement=0, offset=-1)
 
 
 @dataclass(slots=True)
@@ -248,11 +266,16 @@ class StatementRunner:
             self._admit(sql)
             if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
                 runs = self._by_position(sql, runs)
-            execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline)
+            execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline, sql)
             try:
                 self._execute(cursor, sql, runs, consume, result, counts=counts)
             finally:
                 STATEMENT_SUPERVISOR.finish(execution)
+                if execution.is_abandoned:
+                    raise ThreadAbandoned
+        except ThreadAbandoned:
+            cursor.close(True)
+            raise
         except BaseException as error:
             self._rejected_sql = sql if isinstance(error, apsw.SQLError) else ""
             if counts and result.may_have_written:
@@ -385,10 +408,12 @@ class StatementRunner:
     def _admit(self, sql: str) -> None:
         """Raise StatementError if the statement must be refused before SQLite compiles it.
 
-        The reasons are a lack of memory, and nesting so deep that it could overflow the stack.
+        The reasons are a lack of memory or of threads, and nesting so deep that it could overflow the stack.
         """
         if STATEMENT_SUPERVISOR.is_stopping_all_statements:
             raise self._out_of_memory()
+        if STATEMENT_SUPERVISOR.abandoned and self._deadline is not None:
+            self._require_thread_share(self._deadline.tenant, sql)
         # Analyzing a long text is slow, so check first. ``_should_stop`` also waits for a time
         # slice.
         if len(sql) > _LONG_TEXT_CHARACTERS and self._should_stop():
@@ -402,6 +427,15 @@ class StatementRunner:
         too_deep = self._authorizer.limits.too_deep_objects
         if too_deep and analyze(sql).first_word != "DROP" and mentions_any_name(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
+
+    def _require_thread_share(self, tenant: str, sql: str) -> None:
+        texts = STATEMENT_SUPERVISOR.abandoned_texts(tenant)
+        if len(texts) >= MAX_ABANDONED_STATEMENTS or texts.count(sql) >= MAX_ABANDONED_REPEATS:
+            message = (
+                f"{len(texts)} statements of {tenant} have timed out but cannot be stopped, and still use this "
+                "server's CPU: wait until they have ended, or restart the server"
+            )
+            raise self._error(apsw.SQLITE_BUSY, message)
 
     def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Yield the rows; raise StatementError before one that is too large to be encoded."""
@@ -441,10 +475,15 @@ class StatementRunner:
             raise self._row_too_large()
 
     def _check_schema_change(self, sql: str, before_bytes: int) -> None:
-        """Refuse a new schema that exceeds a limit, needs an extension that some member lacks, or breaks its table."""
+        """Refuse a new schema that exceeds a limit, uses a reserved name or an extension that some member lacks, or
+        breaks its table.
+        """
         guard = self._authorizer.extensions
         before_token, before_missing = guard.schema_token, guard.missing_backing_tables
+        before_names = self._authorizer.reserved_names
         self._require_small_schema(before_bytes)
+        if added := self._authorizer.reserved_names.added_since(before_names):
+            raise self._error(apsw.SQLITE_AUTH, f"cannot create {added}: {RESERVED_MESSAGE}")
         if guard.schema_token != before_token and (reason := guard.schema_denial(sql)):
             raise self._error(apsw.SQLITE_ERROR, reason)
         if not guard.missing_backing_tables <= before_missing:
@@ -714,34 +753,26 @@ class StatementRunner:
             why = f"cannot bind parameters: no value was supplied for :{error.args[0]}"
             return self._error(apsw.SQLITE_RANGE, why)
         reason = None if self._execution is None else self._execution.stop_reason
-        if reason is StopReason.MEMORY or isinstance(error, MemoryError | apsw.NoMemError):
+        if reason is StopReason.MEMORY or isinstance(error, MemoryError) or is_out_of_memory(error):
             return self._out_of_memory()
         if reason is StopReason.TIME or (self._late and isinstance(error, apsw.InterruptError)):
             return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
         if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
             return self._error(apsw.SQLITE_MISUSE, str(error))
+        if not is_caused_by_statement(error):
+            return error
         if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT:
             return self._translate_corruption(error)
-        return self._translate_sqlite_error(sql, error) if is_caused_by_statement(error) else error
+        return self._translate_sqlite_error(sql, error)
 
-    def _translate_corruption(self, error: apsw.Error) -> Exception:
-        """Return the exception to raise for SQLITE_CORRUPT.
+    def _translate_corruption(self, error: apsw.Error) -> StatementError:
+        """Return the error for SQLITE_CORRUPT, although all pages match their checksums.
 
-        If the file is really damaged, that is ``error`` itself. Otherwise a user has made an index
-        disagree with its table, for example by adding a column, and a StatementError is returned.
-        Such an index is the same on every member, so a repair from another member's file would not
-        help.
+        A user can make an index disagree with its table, for example by adding a column. Such an
+        index is the same on every member, so a repair from another member's file would not help.
         """
-        if isinstance(error, DamagedPageError):
-            return error
-        self._authorizer.enabled = False
-        try:
-            if not is_structure_sound(self._connection):
-                return error
-        except apsw.InterruptError:
-            if not self._late:
-                raise
         if self._may_write:
+            self._authorizer.enabled = False
             roll_back_transaction(self._connection)  # SQLite would refuse all further writes in it
         message = f"{error}: run PRAGMA integrity_check, and REINDEX the indexes that it names"
         return self._error(apsw.SQLITE_CORRUPT, message)
@@ -773,9 +804,7 @@ def _row_bytes(row: Row) -> int:
 
 def is_caused_by_statement(error: apsw.Error) -> bool:
     """Return whether the statement itself caused ``error``, not the disk, file or an interrupt."""
-    code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
-    others = (*_STORAGE_ERRORS, apsw.InterruptError)
-    return not isinstance(error, others) and code != apsw.SQLITE_CORRUPT
+    return not (concerns_member(error) or isinstance(error, apsw.InterruptError))
 
 
 # --- direct reads on the caller's thread ----------------------------------------------------------

@@ -60,6 +60,7 @@ def tables_overlap(first: TableSet, second: TableSet) -> bool:
 class TableAccess:
     """The tables that one statement may read and write, collected while SQLite compiles it."""
 
+    mentions_server_object: bool = False  # in its text
     read_tables: TableSet = NO_TABLES
     written_tables: TableSet = NO_TABLES
     uses_other_version_index: bool = False  # it uses an index that another SQLite version has built

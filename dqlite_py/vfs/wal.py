@@ -23,6 +23,7 @@ import os
 import struct
 import sys
 from collections.abc import Callable, Sequence
+from copy import copy
 from typing import Any, Final
 
 import apsw
@@ -125,6 +126,24 @@ class VirtualWal:
         self.pruned_up_to = 0  # frames before this index were scanned for superseded pages
         # The last frame of each page before ``pruned_up_to``.
         self._latest_at_prune: dict[int, int] = {}
+        self._is_retired = self._is_writing = False  # see ``retire``
+
+    def retire(self, frames: int) -> VirtualWal:
+        """Move the first ``frames`` frames to a new WAL, and return it.
+
+        A connection that cannot be closed keeps this WAL, which is empty and refuses writes from now on.
+        """
+        # ``xWrite`` sets its flag before it reads this one, so one of the two threads sees the other.
+        self._is_retired = True
+        while self._is_writing:
+            apsw.sleep(1)
+        successor = copy(self)
+        self.page_numbers, self.commit_sizes, self.page_images, self._overflow = [], [], [], None
+        self._newest, self._latest_at_prune = {}, {}
+        successor._is_retired = successor._is_writing = successor.is_over_limit = False  # noqa: SLF001
+        successor.frame_limit, successor.budget_check = NO_LIMIT, None
+        successor.truncate_frames(frames)
+        return successor
 
     def truncate_frames(self, frames: int) -> None:
         """Remove all frames after the first ``frames``. The caller holds WAL_WRITE_LOCK."""
@@ -281,34 +300,40 @@ class VirtualWal:
 
         Raises FullError if the WAL would have more than ``frame_limit`` frames.
         """
-        frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
-        length = len(data)
-        if frame >= len(self.page_images):
-            # SQLite writes a frame's header before its page up to 3.54, and after it from 3.55 on.
-            if frame != len(self.page_images):
-                raise InvariantBroken(
-                    detail=f"WAL frame {frame} was written out of order, after {len(self.page_images)}"
-                )
-            if frame >= self.frame_limit:
-                self.is_over_limit = True
-                raise apsw.FullError("transaction exceeds the entry limit")
-            self.page_numbers.append(0)
-            self.commit_sizes.append(0)
-            self.page_images.append(b"")
-        if rest == FRAME_HEADER_BYTES and length == self.page_size:
-            if frame < self.memory_frame_limit:
-                self.page_images[frame] = data
+        self._is_writing = True
+        try:
+            if self._is_retired:
+                raise apsw.AbortError("the connection was detached from its database")
+            frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
+            length = len(data)
+            if frame >= len(self.page_images):
+                # SQLite writes a frame's header before its page up to 3.54, and after it from 3.55 on.
+                if frame != len(self.page_images):
+                    raise InvariantBroken(
+                        detail=f"WAL frame {frame} was written out of order, after {len(self.page_images)}"
+                    )
+                if frame >= self.frame_limit:
+                    self.is_over_limit = True
+                    raise apsw.FullError("transaction exceeds the entry limit")
+                self.page_numbers.append(0)
+                self.commit_sizes.append(0)
+                self.page_images.append(b"")
+            if rest == FRAME_HEADER_BYTES and length == self.page_size:
+                if frame < self.memory_frame_limit:
+                    self.page_images[frame] = data
+                else:
+                    self._write_overflow(frame, data)
+            elif rest == 0 and length == FRAME_HEADER_BYTES:
+                self.page_numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
+                if self.budget_check and (self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES):
+                    self.budget_check(frame)
+            elif offset == 0 and length == WAL_HEADER_BYTES:
+                self._header_written(data)
             else:
-                self._write_overflow(frame, data)
-        elif rest == 0 and length == FRAME_HEADER_BYTES:
-            self.page_numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
-            if self.budget_check and (self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES):
-                self.budget_check(frame)
-        elif offset == 0 and length == WAL_HEADER_BYTES:
-            self._header_written(data)
-        else:
-            raise InvariantBroken(detail=f"unexpected WAL write of {length} bytes at offset {offset}")
-        self._recovery_headers = None
+                raise InvariantBroken(detail=f"unexpected WAL write of {length} bytes at offset {offset}")
+            self._recovery_headers = None
+        finally:
+            self._is_writing = False
 
     def _write_overflow(self, frame: int, data: bytes) -> None:
         """Spill the page of a WAL frame to a temporary file.
@@ -479,6 +504,25 @@ class MainDatabaseFile(apsw.VFSFile):
         super().xClose()
 
 
+class _FileWithOtherIndex(apsw.VFSFile):
+    """A database file whose locks and wal-index are those of another file.
+
+    unix-excl has one wal-index for each inode, so only another file can provide a new one.
+    """
+
+    def __init__(self, file: apsw.VFSFile, index_path: str) -> None:
+        flags = apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE
+        super().__init__(BASE_VFS, index_path, [flags, 0])
+        self._file = file
+        for name in ("xRead", "xWrite", "xSync", "xTruncate", "xFileSize"):
+            setattr(self, name, getattr(file, name))
+
+    def xClose(self) -> None:  # noqa: N802
+        """Close both files."""
+        self._file.xClose()
+        super().xClose()
+
+
 def open_real_file(name: Any, flags: list[int]) -> apsw.VFSFile:
     """Open the main database file on the real file system."""
     return MainDatabaseFile(name if isinstance(name, str) else name.filename(), name, flags)
@@ -515,6 +559,15 @@ class VirtualWalVFS(apsw.VFS):
         self.latest_main_file: apsw.VFSFile | None = None
         self._open_main_file = open_main_file
         self._checksums = checksums
+        self._index_path = ""
+
+    def use_wal(self, wal: VirtualWal) -> None:
+        """Give ``wal`` to the connections that are opened from now on."""
+        self._wal = wal
+
+    def use_index_of(self, path: str) -> None:
+        """Give the connections that are opened from now on the wal-index of the file at ``path``."""
+        self._index_path = path
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
         """Open the virtual WAL, the main database file or a temporary file."""
@@ -524,6 +577,8 @@ class VirtualWalVFS(apsw.VFS):
         if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
             self.latest_main_file = self._open_main_file(name, flags)
             self._checksums.attach_to_file(self.latest_main_file)
+            if self._index_path:
+                self.latest_main_file = _FileWithOtherIndex(self.latest_main_file, self._index_path)
             return self.latest_main_file
         return BoundedTemporaryFile(BASE_VFS, name, flags)
 

@@ -29,8 +29,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="cached-programs-keep-their-limits",
-        within="ConnectionLimits.begin",
-        old="not self._schema or table_access.schema_token == self._schema_token",
+        within="Authorizer.may_use_cached_program",
+        old="not self.limits.literal_bytes or self.table_access.compiled_for == current",
         new="True",
         slip="SQLite recompiles a stale statement by itself",
         breaks="a statement's limits follow the views that it uses now",
@@ -39,9 +39,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="every-corruption-is-the-files",
-        within="StatementRunner._translate_corruption",
-        old="not is_structure_sound(self._connection)",
-        new="True",
+        within="concerns_member",
+        old="DamagedPageError | apsw.IOError",
+        new="apsw.CorruptError | apsw.IOError",
         slip="users cannot write pages, so they seem unable to cause SQLITE_CORRUPT",
         breaks="an error of one statement never ends the server",
         chosen_from="design",

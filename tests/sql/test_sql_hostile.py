@@ -13,10 +13,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.etcd_client import RpcFailed
-from harness.processes import Cluster, ServerProcess, eventually
+from harness.processes import Cluster, ServerProcess
 from harness.products import Dqlite, Options
-from tests.kit.clients.sql_client import SqlClient
 from tests.kit.models import hostile_sql
 
 pytestmark = pytest.mark.process
@@ -80,26 +78,3 @@ def test_keys_are_served_while_users_send_hostile_sql(
     with closing(connect(server, f"app{seed}")) as connection:
         assert connection.execute("SELECT length(hex(zeroblob(9000000)))").fetchall() == [(18e6,)]
     assert server.terminate() == 0
-
-
-@pytest.mark.long
-def test_sigterm_ends_a_server_whose_statement_cannot_be_interrupted(server: ServerProcess) -> None:
-    """FTS5 calls the function in a ranking expression directly, bypassing the server's checks."""
-    sql = """SELECT rank FROM document('a') WHERE rank MATCH 'snippet(0, 1, 1, 1, 5)'"""
-    with closing(connect(server, "app")) as connection:
-        for setup in hostile_sql.SCHEMA:
-            connection.execute(setup)
-
-    def query() -> None:
-        with closing(SqlClient(server.address.client)) as client, suppress(RpcFailed):
-            client.query("app", sql)
-
-    def cpu_ticks() -> int:
-        return int(Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[11])
-
-    start_ticks = cpu_ticks()
-    with ThreadPoolExecutor(1) as threads:
-        threads.submit(query)
-        eventually(lambda: cpu_ticks() > start_ticks + 200, "the statement runs", 60)
-        assert server.terminate(10) == 0
-    assert b"cannot be interrupted" in server.log()

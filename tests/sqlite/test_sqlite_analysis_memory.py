@@ -20,10 +20,9 @@ from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.session.dump import open_database_read_only
 from dqlite_py.sql.watchdog import run_watchdog
-from dqlite_py.user_sql import fts_snippets
+from dqlite_py.sqltext.parameters import find_parameters
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.function_costs import CostlyCalls
-from dqlite_py.user_sql.parameters import PositionalStatement
+from dqlite_py.user_sql.nesting import tokenize
 from dqlite_py.user_sql.statements import StatementError, StatementRunner
 
 BUDGET_BYTES = 16 << 20
@@ -35,15 +34,7 @@ def small_budget() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize(
-    "analyze",
-    [
-        CostlyCalls,
-        lambda sql: fts_snippets.add_match_count_checks(sql, ()),
-        lambda sql: PositionalStatement.rewrite_if_needed(sql, bool),
-    ],
-    ids=["costs", "excerpts", "parameters"],
-)
+@pytest.mark.parametrize("analyze", [tokenize, find_parameters])
 def test_analysis_takes_few_bytes_for_each_token(analyze: Callable[[str], object]) -> None:
     sql = f"SELECT snippet(t, 0) LIKE 1 IN ({':a,' * 20_000}1)"
     tracemalloc.start()

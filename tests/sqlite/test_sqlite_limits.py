@@ -22,7 +22,13 @@ from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
+from dqlite_py.user_sql.statements import (
+    ExecutionResult,
+    StatementError,
+    StatementRunner,
+    request_error,
+    run_direct_query,
+)
 from tests.kit.models import hostile_sql
 from tests.kit.simulation.replicated import create, execute, statement
 
@@ -33,7 +39,7 @@ SORT = f"""{hostile_sql.ENDLESS} SELECT count(*) FROM (
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[Database]:
-    opened = create(tmp_path, "app")
+    opened = create(tmp_path, "app", refuse=request_error)
     with run_watchdog(BUDGET_BYTES + apsw.memory_used(), owns_process=True):
         yield opened
     opened.close()
@@ -62,7 +68,7 @@ def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 3
 def test_a_hostile_statement_ends_within_the_budget(database: Database, kind: str, seed: int) -> None:
     """Without the limits each runs for minutes, takes gigabytes, or overflows the stack."""
     hostile = hostile_sql.KINDS[kind](Random(seed))
-    for sql in hostile_sql.SCHEMA if kind == "full_text" else hostile_sql.SCHEMA[:3]:
+    for sql in hostile_sql.SCHEMA[:3]:
         write(database, sql)
     apsw.memory_high_water(True)
     with suppress(StatementError):
@@ -80,19 +86,6 @@ def test_a_hostile_statement_ends_within_the_budget(database: Database, kind: st
     assert apsw.memory_high_water(False) <= STATEMENT_SUPERVISOR.budget_bytes * 3 // 2
     assert not STATEMENT_SUPERVISOR.running
     assert write(database, "SELECT length(hex(zeroblob(1000000))), x FROM item").rows == [(2e6, 1)]
-
-
-def test_an_expression_without_a_jump_is_stopped_halfway(database: Database) -> None:
-    reached: list[bool] = []
-    calls = " + ".join(["length(randomblob(4000000))"] * 500)
-
-    def query(session: Any) -> ExecutionResult:
-        session.create_scalar_function("reach_end", lambda: reached.append(True), 0)
-        return run(session, f"SELECT {calls} + reach_end()", limit_s=0.02)
-
-    with pytest.raises(StatementError, match="took too long"):
-        database.read(query)
-    assert not reached
 
 
 def test_a_stopped_write_has_no_effect_even_if_sqlite_finishes_it(database: Database) -> None:
@@ -142,9 +135,10 @@ def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
     for _ in range(2):  # each reader has compiled it
         query()
     write(database, "DROP VIEW outer_view")
-    write(database, "CREATE VIEW inner_view AS SELECT x LIKE x FROM (SELECT hex(zeroblob(400)) x)")
-    write(database, "CREATE VIEW outer_view AS SELECT * FROM inner_view")
-    assert query().rows == [(1,)]
+    write(database, f"CREATE VIEW inner_view AS SELECT '{'a' * 100_000}' AS x")
+    write(database, f"CREATE VIEW outer_view AS SELECT {', '.join(['x'] * 1000)} FROM inner_view")
+    with pytest.raises(StatementError, match="a row of the result"):
+        query()
 
 
 def test_the_servers_statements_succeed_while_users_fill_the_heap(database: Database, tmp_path: Path) -> None:

@@ -437,6 +437,8 @@ class Checkpointer:
             elif self._is_urgent or self._log_has_waited_too_long():
                 run.hosted.suspend_sql_client_reads()
             run.hosted.db.interrupt_readers(patience_s)
+            if (leaving := run.hosted.leave_abandoned_locks()) is not None:
+                self._tasks.spawn(asyncio.wait_for(leaving, None))
             return False
         await self._databases.persist_base_index(run.hosted, run.base)
         return True

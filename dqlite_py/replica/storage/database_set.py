@@ -38,6 +38,7 @@ from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
+from dqlite_py.user_sql.statements import request_error
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
 from dqlite_py.vfs.overflow import WalOverflow
 from dqlite_py.vfs.wal import require_no_leftover_journals
@@ -320,6 +321,7 @@ class DatabaseSet:
             temporary=self._temporary_files(record),
             checksums=checksums,
             extensions=NO_EXTENSIONS if record.name == PRIMARY_DATABASE else seams.extensions,
+            refuse=None if machine.has_derived_state else request_error,
             large_commit_bytes=self._limits.multi_part_threshold_bytes,
             **({} if machine.has_derived_state else _SMALL_CACHES),
         )

@@ -161,6 +161,7 @@ class HostedDatabase:
         self.is_sql_open = self._recently_used = False
         self._opening: asyncio.Future[None] | None = None
         self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
+        self._leaving: asyncio.Future[None] | None = None  # see ``leave_abandoned_locks``
         self.writer: Worker = workers.create_worker(f"{record.name}-writer")
         self.checkpoint_worker: Worker = FailStopWorker(workers.create_worker(f"{record.name}-checkpoint"))
         self._make_readers(workers)
@@ -574,6 +575,16 @@ class HostedDatabase:
         wal_bytes, limits = self.db.wal_bytes, self._limits
         has_grown = wal_bytes - wal_bytes_at_start >= limits.wal_soft_limit_bytes
         return has_grown and 2 * wal_bytes >= limits.wal_hard_limit_bytes
+
+    def leave_abandoned_locks(self) -> asyncio.Future[None] | None:
+        """Start to free the database from the locks of reads that cannot be stopped, if there are any.
+
+        Returns the future of that job, unless one is already queued.
+        """
+        if not self.db.has_abandoned_locks or not (self._leaving is None or self._leaving.done()):
+            return None
+        self._leaving = self.writer.run(self.db.leave_abandoned_locks)
+        return self._leaving
 
     def suspend_sql_client_reads(self) -> None:
         """Interrupt SQL clients' queries and briefly admit none, so that a checkpoint can finish."""

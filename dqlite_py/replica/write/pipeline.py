@@ -33,6 +33,7 @@ from dqlite_py.replica.write.write_queue import (
     resolve_promise,
 )
 from dqlite_py.sqlite.database import BatchOutcome
+from dqlite_py.user_sql.statements import StatementAbandoned
 from dqlite_py.vfs import frames
 
 ExecutedBatch = tuple[BatchOutcome, bytes, bytes]  # outcome, entry metadata and entry data
@@ -464,7 +465,7 @@ class WritePipeline:
         if number == self._hosted.long_batch_number:
             self._progress_s = self._clock.now_s()
         try:
-            if error is not None and not isinstance(error, BatchTooLarge):
+            if error is not None and not isinstance(error, BatchTooLarge | StatementAbandoned):
                 self._tasks.fail(error)
                 if self._hosted.damage.page_numbers and epoch == self._epoch:
                     self._roll_back(self._hosted)  # the next leader has an intact file
@@ -476,7 +477,7 @@ class WritePipeline:
                 self._executing = None
                 if error is not None:
                     self._count_finished(number)  # the retry may come much later, or never
-                    self._split(batch_requests)
+                    self._retry(batch_requests, error)
                 else:
                     self._propose(number, batch_requests, *done.result())
                 self.run_next_batch()
@@ -488,13 +489,16 @@ class WritePipeline:
         except Exception as failure:
             self._tasks.fail(failure)
 
-    def _split(self, batch_requests: list[WriteRequest]) -> None:
-        """Requeue a batch that was too large for one log entry, and halve the batch size for now.
+    def _retry(self, batch_requests: list[WriteRequest], error: BaseException) -> None:
+        """Requeue a batch that has failed as a whole, and halve the batch size for now.
 
-        A batch of a single request fails with RequestTooLarge instead.
+        A batch of a single request fails instead. A request whose statement was abandoned fails when it
+        runs again.
         """
         if len(batch_requests) == 1:
-            fail_promise(batch_requests[0].promise, RequestTooLarge())
+            fail_promise(
+                batch_requests[0].promise, error if isinstance(error, StatementAbandoned) else RequestTooLarge()
+            )
             self._max_batch_commands = self._limits.max_batch_commands
             return
         self._max_batch_commands = max(1, len(batch_requests) // 2)

@@ -137,10 +137,10 @@ def _names(random: Random) -> HostileQuery:
     return HostileQuery(f"SELECT 1 IN ({', '.join(prefix + name for name in values)})", values)
 
 
-KINDS: dict[str, Callable[[Random], HostileQuery]] = {
-    kind.__name__.lstrip("_"): kind
-    for kind in (
-        *(_call, _call_in_schema, _many_calls, _slow_rows, _wide_row, _aggregate),
-        *(_exponential, _deep, _deep_columns, _full_text, _names, _python_function),
-    )
-}
+def _by_name(*kinds: Callable[[Random], HostileQuery]) -> dict[str, Callable[[Random], HostileQuery]]:
+    return {kind.__name__.lstrip("_"): kind for kind in kinds}
+
+
+KINDS = _by_name(_slow_rows, _wide_row, _aggregate, _exponential, _deep, _deep_columns, _python_function)
+# SQLite cannot stop these, so their threads keep running after the timeout.
+UNINTERRUPTIBLE_KINDS = _by_name(_call, _call_in_schema, _many_calls, _full_text, _names)

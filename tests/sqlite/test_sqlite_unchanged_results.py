@@ -1,4 +1,4 @@
-"""The rewrites and limits of a statement do not change its result, compared with plain SQLite."""
+"""The limits of a statement do not change its result, compared with plain SQLite."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.user_sql import bounded_functions
 from dqlite_py.user_sql.statements import StatementError, StatementRunner
 
 Pair = tuple[apsw.Connection, apsw.Connection]
@@ -56,43 +55,31 @@ def value(random: Random) -> Any:
     return random.choice((text, text, text, text, text.encode(), random.randbytes(2), number, None))
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
-@pytest.mark.parametrize("seed", SEEDS)
-def test_replaced_functions_equal_sqlites_own(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch, seed: int, is_large: bool
-) -> None:
-    if is_large:  # short values then take the paths of long ones
-        monkeypatch.setattr(bounded_functions, "_SMALL_CHARACTERS", 1)
-        monkeypatch.setattr(bounded_functions, "_INLINE_PRODUCT", 0)
-    random = Random(seed)
-    for _ in range(1500):
-        name = random.choice(sorted(bounded_functions.FUNCTION_NAMES))
-        values = [value(random) for _ in range(3 if name == "replace" else 2)]
-        if isinstance(values[0], str | bytes) and random.random() < 0.5:
-            values[1] = values[0][random.randint(-3, 1) :][: random.randint(1, 3)]
-        call = f"{name}({', '.join('abc'[: len(values)])})"
-        source = ", ".join(f"? AS {column}" for column in "abc"[: len(values)])
-        assert_same(pair, f"SELECT {call} FROM (SELECT {source})", values)
-    replaced = pair[0].execute("SELECT name FROM pragma_function_list WHERE NOT builtin")
-    assert {name for (name,) in replaced} >= bounded_functions.FUNCTION_NAMES
-
-
-def test_calls_with_short_constants_keep_sqlites_own_functions(pair: Pair) -> None:
-    sql = """SELECT instr(x, 'b'), replace(x, char(10) || :old, x), trim(x, ' ,'), trim(x),
-        unhex(x, '-'), x LIKE '%' || lower(:old) || '%' ESCAPE '\\', json_patch('{}', :patch)
-        FROM (SELECT printf('%.*c', 4000000, 'a') AS x)"""
-    assert_same(pair, sql, {"old": "b", "patch": '{"a": 1}'})
-    replaced = pair[0].execute("SELECT name FROM pragma_function_list WHERE NOT builtin")
-    assert bounded_functions.FUNCTION_NAMES.isdisjoint(name for (name,) in replaced)
-
-
 def test_long_needles_and_patterns_work(pair: Pair) -> None:
     text = "a" * 3000 + "b"
     assert_same(pair, "SELECT ?1 LIKE ?2, ?1 GLOB ?1, instr(?1, ?1)", (text, f"%{text[1:]}"))
     assert_same(pair, "SELECT x LIKE x FROM (SELECT ? AS x)", (text[:1000],))
-    needle = "a" * 500_000 + "b"
-    found = run(pair[0], "SELECT instr(?, ?), replace(?1, ?2, '')", ("a" * 10**6 + needle, needle))
-    assert found.rows == [(10**6 + 1, "a" * 10**6)]
+
+
+def test_a_computed_patch_does_not_limit_the_other_values_of_its_statement(pair: Pair) -> None:
+    sql = "SELECT length(printf('%s %s', ?1, ?1)), json_patch(x, x) FROM (SELECT '{}' AS x)"
+    assert_same(pair, sql, ("a" * 200_000,))
+
+
+def test_a_text_beyond_the_length_limit_is_an_error_and_not_null(pair: Pair) -> None:
+    with pytest.raises(StatementError, match="too big"):
+        run(pair[0], "SELECT printf('%.*c', 60000000, 'a') IS NULL")
+
+
+def test_functions_take_text_that_is_not_valid_utf8(pair: Pair) -> None:
+    assert_same(pair, "SELECT instr(x, x), hex(trim(x || 'a', x)) FROM (SELECT CAST(x'ff41' AS TEXT) AS x)")
+
+
+def test_functions_may_be_named_like_those_of_fts5(pair: Pair) -> None:
+    for connection in pair:
+        connection.create_scalar_function("highlight", str.replace)
+        connection.create_scalar_function("snippet", lambda text, length: text[:length])
+    assert_same(pair, "SELECT highlight(x, 'ell', 'ELL'), snippet(x, 2) FROM (SELECT 'hello' AS x)")
 
 
 def test_columns_and_tables_may_be_named_like_the_functions(pair: Pair) -> None:
@@ -108,7 +95,7 @@ def test_columns_and_tables_may_be_named_like_the_functions(pair: Pair) -> None:
         assert_same(pair, sql)
 
 
-def test_replaced_functions_work_in_a_schema(pair: Pair) -> None:
+def test_calls_with_computed_arguments_work_in_a_schema(pair: Pair) -> None:
     for sql in (
         "CREATE TABLE t(a, b CHECK(instr(a, b) > 0), c AS (replace(a, b, '-')) STORED)",
         "CREATE INDEX i ON t(trim(a, b)) WHERE ltrim(a, b) <> ''",
@@ -139,7 +126,7 @@ def test_many_named_parameters_give_the_same_rows_and_names(pair: Pair, seed: in
         assert_same(pair, f"SELECT * FROM t{seed}_{_}")
 
 
-def test_errors_of_rewritten_statements_point_into_the_users_text(pair: Pair) -> None:
+def test_errors_of_statements_with_many_names_point_into_the_users_text(pair: Pair) -> None:
     values = {f"p{number}": number for number in range(300)}
     sql = f"SELECT 1 IN ({', '.join(':' + name for name in values)}), missing"
     with pytest.raises(StatementError, match="no such column: missing") as refused:

@@ -1,0 +1,252 @@
+"""A statement in one long function call times out, and holds up nothing while its thread keeps running."""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+
+import dqlite_py
+from dqlite_py.user_sql.statements import MAX_ABANDONED_REPEATS, MAX_ABANDONED_STATEMENTS
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Dqlite, Options
+from tests.kit.models import hostile_sql
+
+pytestmark = pytest.mark.process
+
+TIMEOUTS = ("--sql-query-timeout=300ms", "--sql-statement-timeout=300ms")
+SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
+MEGABYTES = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT randomblob(1000000) FROM n"
+
+
+def call(size: int = 40_000_000) -> str:
+    """Return one call of trim(), which takes about a second for each 5,000 characters."""
+    return f"length(ltrim(printf('%.*c', {size} + random() % 2, 'a'), printf('%.*c', 40000, 'b') || 'a'))"
+
+
+def connect(*members: ServerProcess, name: str = "app", **settings) -> dqlite_py.Connection:
+    addresses = ",".join(member.address.client for member in members)
+    create = "" if name == "etcd" else "&create=true"
+    return dqlite_py.connect(f"dqlite://{addresses}/{name}?timeout_s=60{create}", autocommit=True, **settings)
+
+
+def post(member: ServerProcess, path: str, body: object) -> str:
+    request = Request(f"http://{member.address.client}{path}", json.dumps(body).encode())
+    with build_opener(ProxyHandler({})).open(request, timeout=60) as response:
+        return response.read().decode()
+
+
+def abandoned_threads(member: ServerProcess) -> int:
+    """Count the threads of a server that have a lower priority than its first."""
+    priorities = []
+    for thread in Path(f"/proc/{member.pid}/task").iterdir():
+        with suppress(ProcessLookupError):  # it has just ended
+            priorities.append(os.getpriority(os.PRIO_PROCESS, int(thread.name)))
+    return sum(priority > priorities[0] for priority in priorities)
+
+
+def times_out(connection: dqlite_py.Connection, sql: str) -> None:
+    with pytest.raises(sqlite3.OperationalError, match="cannot stop") as failure:
+        connection.execute(sql).fetchall()
+    assert failure.value.sqlite_errorname == "SQLITE_INTERRUPT"
+
+
+def query(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member)) as connection:
+        times_out(connection, f"SELECT {sql} FROM t")
+
+
+def query_after_rows(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member)) as connection:
+        rows = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n)"
+        times_out(connection, f"{rows} SELECT iif(i < 30000, i, i + {sql}) FROM n")
+
+
+def query_in_snapshot(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member)) as connection:
+        connection.execute("BEGIN")
+        times_out(connection, f"SELECT {sql} FROM t")
+        assert connection.execute("SELECT count(*) > 0 FROM t").fetchall() == [(1,)]
+
+
+def query_of_keys(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member, name="etcd")) as connection:
+        times_out(connection, f"SELECT {sql} FROM kv")
+
+
+def write(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member)) as connection:
+        times_out(connection, f"INSERT INTO t VALUES ('lost'), ({sql})")
+
+
+def write_in_large_transaction(member: ServerProcess, sql: str) -> None:
+    with closing(connect(member)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute("CREATE TEMP TABLE scratch AS SELECT 'lost' AS a")
+        connection.execute("INSERT INTO t SELECT a FROM scratch")
+        for _ in range(4):  # the pages spill into the WAL, and from there into files
+            connection.execute(f"INSERT INTO filler {MEGABYTES}", (2,))
+        times_out(connection, f"INSERT INTO t VALUES ({sql})")
+        with pytest.raises(sqlite3.OperationalError):
+            connection.execute("COMMIT")
+
+
+def write_over_http(member: ServerProcess, sql: str) -> None:
+    assert "cannot stop" in post(member, "/db/execute?database=app", [f"INSERT INTO t VALUES ('lost'), ({sql})"])
+
+
+def query_over_hrana(member: ServerProcess, sql: str) -> None:
+    requests = [{"type": "execute", "stmt": {"sql": f"SELECT {sql} FROM t"}}, {"type": "close"}]
+    assert "cannot stop" in post(member, "/hrana/app/v2/pipeline", {"requests": requests})
+
+
+KINDS = (
+    query, query_after_rows, query_in_snapshot, query_of_keys, query_over_hrana,
+    write, write_in_large_transaction, write_over_http,
+)  # fmt: skip
+
+
+def prepare(cluster: Cluster) -> None:
+    cluster.wait_leader().client.put(b"key", b"value")
+    for name in ("app", "other"):
+        with closing(connect(*cluster.members, name=name)) as connection:
+            connection.executescript("CREATE TABLE t(a); INSERT INTO t VALUES ('kept'); CREATE TABLE filler(a)")
+
+
+@pytest.fixture
+def member() -> Iterator[ServerProcess]:
+    with Cluster(Dqlite(), 1, options=Options(extra=TIMEOUTS)) as cluster:
+        prepare(cluster.start())
+        yield cluster.members[0]
+
+
+def churn(member: ServerProcess, name: str, megabytes: int) -> None:
+    with closing(connect(member, name=name)) as connection:
+        for _ in range(megabytes // 2):
+            connection.execute("DELETE FROM filler")
+            connection.execute(f"INSERT INTO filler {MEGABYTES}", (2,))
+
+
+def require_intact(member: ServerProcess, rows: list[tuple[object]]) -> None:
+    with closing(connect(member)) as connection:
+        assert connection.execute("SELECT a FROM t ORDER BY rowid").fetchall() == rows
+    with closing(connect(member)) as connection, closing(sqlite3.connect(":memory:")) as copy:
+        connection.backup(copy)
+        assert copy.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.core] * (kind is write)) for kind in KINDS])
+def test_an_endless_call_holds_up_neither_checkpoints_nor_a_snapshot_nor_sigterm(member: ServerProcess, kind) -> None:
+    kind(member, call())
+    churn(member, "app", 60)  # more than the WALs may hold
+    churn(member, "other", 4)
+    for _ in range(50):
+        member.client.put(b"key", bytes(1 << 20))
+    assert sum(map(len, member.client.download(SNAPSHOT, b"", 60))) > 1 << 20
+    require_intact(member, [("kept",)])
+    assert abandoned_threads(member) == 1
+    assert member.terminate(20) == 0
+    member.start()
+    require_intact(member, [("kept",)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("kind", hostile_sql.UNINTERRUPTIBLE_KINDS)
+def test_every_kind_of_long_call_times_out(member: ServerProcess, kind: str, seed: int) -> None:
+    hostile = hostile_sql.UNINTERRUPTIBLE_KINDS[kind](Random(seed))
+    with closing(connect(member)) as connection:
+        for sql in hostile_sql.SCHEMA:
+            connection.execute(sql)
+        with pytest.raises(sqlite3.DatabaseError, match=r"took too long|too complex"):
+            [connection.execute(*one).fetchall() for one in (*zip(hostile.setup), (hostile.sql, hostile.parameters))]
+    require_intact(member, [("kept",)])
+    assert member.terminate(20) == 0
+
+
+def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_others(member: ServerProcess) -> None:
+    with closing(connect(member)) as connection:
+        for _ in range(MAX_ABANDONED_REPEATS):
+            write(member, call(1_000_000))
+        with pytest.raises(sqlite3.OperationalError, match="2 statements of database app"):
+            connection.execute(f"INSERT INTO t VALUES ('lost'), ({call(1_000_000)})")
+        for number in range(MAX_ABANDONED_REPEATS, MAX_ABANDONED_STATEMENTS):
+            (query, write)[number % 2](member, call(1_000_000 + number))
+        for sql in (f"SELECT {call()}", f"INSERT INTO t VALUES ({call()})"):
+            with pytest.raises(sqlite3.OperationalError, match="8 statements of database app"):
+                connection.execute(sql)
+    assert abandoned_threads(member) == MAX_ABANDONED_STATEMENTS
+    churn(member, "other", 2)
+
+
+def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
+    with Cluster(Dqlite(), 1) as cluster, closing(connect(cluster.start().members[0])) as connection:
+        assert connection.execute(f"SELECT {call(8000)}").fetchall() == [(0,)]
+        assert b"abandoned" not in cluster.members[0].log()
+
+
+def test_a_deposed_leader_applies_new_entries_while_its_write_and_its_query_still_run() -> None:
+    with Cluster(Dqlite(), 3) as cluster, ThreadPoolExecutor(2) as threads:
+        prepare(cluster.start())
+        old = cluster.wait_leader()
+        new = next(member for member in cluster.members if member is not old)
+        with closing(connect(old, check_same_thread=False)) as writer:
+            writer.execute("BEGIN IMMEDIATE")
+            writer.execute("INSERT INTO t VALUES (random())")  # this cannot be replayed
+            writer.execute("SELECT a FROM t").fetchall()
+            start_ticks = cpu_ticks(old)
+            stuck = threads.submit(query, old, call()), threads.submit(writer.execute, f"SELECT {call()}")
+            eventually(lambda: cpu_ticks(old) > start_ticks + 150, "the statements run", 60)
+            cluster.move_leader_to(new)
+            stuck[0].result()
+            with pytest.raises(sqlite3.OperationalError):
+                stuck[1].result()
+        with closing(connect(new)) as connection:
+            connection.execute("INSERT INTO t VALUES ('new')")
+        new.client.put(b"key", b"new")
+        assert old.client.get(b"key") == b"new"
+        require_intact(old, [("kept",), ("new",)])
+        assert abandoned_threads(old) == 2
+
+
+def cpu_ticks(member: ServerProcess) -> int:
+    return int(Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[11])
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: int) -> None:
+    random, done, acknowledged = Random(seed), threading.Event(), [("kept",)]
+
+    def keep_writing(cluster: Cluster) -> None:
+        with closing(connect(*cluster.members, timeout=60)) as connection:
+            while not done.wait(0.01):
+                connection.execute("INSERT INTO t VALUES (?)", row := (len(acknowledged),))
+                acknowledged.append(row)
+                connection.execute("REPLACE INTO filler(rowid, a) VALUES (1, randomblob(200000))")
+
+    with Cluster(Dqlite(), 3, options=Options(extra=TIMEOUTS)) as cluster, ThreadPoolExecutor(1) as threads:
+        prepare(cluster.start())
+        writing = threads.submit(keep_writing, cluster)
+        try:
+            for _ in range(4):
+                random.choice(KINDS)(random.choice(cluster.members), call(random.randrange(12_000, 16_000)))
+                if random.random() < 0.5:
+                    cluster.move_leader_to(random.choice(cluster.members))
+                time.sleep(random.random())
+            eventually(lambda: not any(map(abandoned_threads, cluster.members)), "the calls have ended", 300)
+        finally:
+            done.set()
+        writing.result()
+        for member in cluster.members:
+            require_intact(member, acknowledged)
+        assert [member.terminate() for member in cluster.members] == [0, 0, 0]
