@@ -37,9 +37,10 @@ class ReservedNames:
         for *texts, root_page in rows:
             kind, name, table, sql = ((text or b"").decode(errors="replace") for text in texts)
             description = f"the {kind} {name}"
-            if is_server_object(name) and is_server_object(table):
-                self._server_objects[description] += 1
+            if is_server_object(table):
                 self._root_pages.add(root_page)
+            if is_server_object(table) and is_server_object(name):
+                self._server_objects[description] += 1
                 continue
             if is_reserved_name(name):
                 self.misuses[description] += 1

@@ -1,6 +1,6 @@
 """Conversion of an uploaded SQLite file into pages that can replace a replicated database.
 
-A damaged page in a replicated database stops every member, so the upload is checked thoroughly
+A damaged page would reach every member with a valid checksum, so the upload is checked thoroughly
 before any of it is replicated. It is then rebuilt with the settings that all replicated databases
 share: their page size, UTF-8 and incremental vacuum. All of this happens in temporary files, and
 any failure fails only the restore, never the server.

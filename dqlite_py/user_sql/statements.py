@@ -601,11 +601,21 @@ class StatementRunner:
 
     def flush_virtual_tables(self) -> None:
         """Make SQLite's virtual tables store their buffered writes, by opening a savepoint. Raises like ``run``."""
+        # A user's index on a shadow table can make this as slow as any statement.
+        is_supervised = self._authorizer.has_virtual_tables
+        self._execution = (
+            STATEMENT_SUPERVISOR.start(self._connection, self._deadline, "COMMIT") if is_supervised else None
+        )
         try:
             for statement in ("SAVEPOINT ended", "RELEASE ended"):
                 self._connection.execute(statement)
-        except apsw.Error as error:
+        except (apsw.Error, MemoryError) as error:
             raise self._translate_error("", error) from error
+        finally:
+            if self._execution is not None:
+                STATEMENT_SUPERVISOR.finish(self._execution)
+                if self._execution.is_abandoned:
+                    raise ThreadAbandoned
 
     def _require_foreign_keys(self) -> None:
         """Raise StatementError for a violated deferred foreign key, without waiting for COMMIT."""

@@ -189,6 +189,17 @@ def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_other
     churn(member, "other", 2)
 
 
+def test_an_endless_call_times_out_while_a_virtual_table_stores_its_buffers(member: ServerProcess) -> None:
+    with closing(connect(member)) as connection, closing(sqlite3.connect(":memory:")) as copy:
+        connection.backup(copy)
+        copy.execute("CREATE VIRTUAL TABLE docs USING fts4(body)")
+        copy.execute(f"CREATE INDEX slow ON docs_segdir({call().replace('random()', 'level')})")
+        connection.restore(copy)
+        times_out(connection, "INSERT INTO docs VALUES ('lost')")
+        assert connection.execute("SELECT * FROM docs").fetchall() == []
+    churn(member, "app", 2)
+
+
 def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
     with Cluster(Dqlite(), 1) as cluster, closing(connect(cluster.start().members[0])) as connection:
         assert connection.execute(f"SELECT {call(8000)}").fetchall() == [(0,)]
