@@ -25,6 +25,7 @@ from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sql import temporary_copies
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
+from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
@@ -251,7 +252,7 @@ class TransactionTemporaries:
                 objects.names.extend(name for _, name in rows)
                 objects.has_triggers = any(kind == "trigger" for kind, _ in rows)
 
-    def make_copy(self, session: SqlConnection, version: int, transaction_key: str) -> None:
+    def make_copy(self, session: SqlConnection, deadline: CpuDeadline, version: int, transaction_key: str) -> None:
         """(on the writer thread) Copy the temporary database for ``add_to_response``, if it is small.
 
         Raises StatementError, and ends the transaction, if a virtual table cannot store its buffered writes.
@@ -260,7 +261,10 @@ class TransactionTemporaries:
         if self._database is None:
             return
         try:
-            StatementRunner(session, is_late=never_late, max_result_bytes=0, may_write=True).flush_virtual_tables()
+            statements = StatementRunner(
+                session, is_late=never_late, deadline=deadline, max_result_bytes=0, may_write=True
+            )
+            statements.flush_virtual_tables()
         except StatementError:
             roll_back_transaction(self._database.writer.connection)  # the table may have discarded them
             raise

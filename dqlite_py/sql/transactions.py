@@ -432,7 +432,9 @@ class LeaderTransactions:
             cpu_deadline.start_lazily()
             if request.HasField("copy_temporary"):
                 if transaction.may_read:  # the copy may contain rows of the main database
-                    transaction.temporaries.make_copy(session, transaction.version, transaction.idempotency_key)
+                    transaction.temporaries.make_copy(
+                        session, cpu_deadline, transaction.version, transaction.idempotency_key
+                    )
                 return None
             try:
                 if request.uses_temporary:
@@ -469,10 +471,16 @@ class LeaderTransactions:
                 transaction.cpu_deadline.stopped = True
 
     async def _commit(self, transaction: _OpenTransaction, temporary_id: bytes) -> pb.TransactResponse:
-        database = transaction.writer.database
+        database, tenant = transaction.writer.database, transaction.cpu_deadline.tenant
+        deadline = CpuDeadline(
+            0, self._limits.write_cpu_s, tenant=tenant, has_ended=lambda: transaction.writer.has_pipeline_stopped
+        )
 
         def last(session: SqlConnection) -> SqlOutcome:
-            statements = StatementRunner(session, is_late=never_late, max_result_bytes=0, may_write=True)
+            deadline.start_lazily()
+            statements = StatementRunner(
+                session, is_late=never_late, deadline=deadline, max_result_bytes=0, may_write=True
+            )
             statements.end()
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)

@@ -220,6 +220,9 @@ class Database:
             found = "the header has no valid page size" if page_size is None else f"the page size is {page_size}"
             raise CorruptFile(path=self.path, detail=f"{found}, expected {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
+        if self._index.is_initialised and STATEMENT_SUPERVISOR.abandoned:  # one has outlived the closed database
+            self._index.unmap()
+            self._index_owner, self._index = self._open_new_index()
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
         require_no_leftover_journals(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log

@@ -459,11 +459,12 @@ class Authorizer:
     def may_use_cached_program(self) -> bool:
         """Whether the current statement may come from the statement cache.
 
-        SQLite recompiles a stale statement after the size of its rows has been checked, perhaps with
-        other views. That matters only if the schema has long literals.
+        Not before the authorizer has seen it, because apsw also caches the tail of a longer text under
+        its own name. Nor if it is stale and the schema has long literals: SQLite would recompile it after
+        the size of its rows has been checked, perhaps with other views.
         """
-        current = self._schema.token, self.state.settings
-        return not self.limits.literal_bytes or self.table_access.compiled_for == current
+        access, current = self.table_access, (self._schema.token, self.state.settings)
+        return access.has_records and (not self.limits.literal_bytes or access.compiled_for == current)
 
     @property
     def may_keep_uncounted_rows(self) -> bool:

@@ -366,11 +366,12 @@ class StatementRunner:
         if self._only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
-        cursor.exec_trace, can_cache = self._make_tracer(result, runs), authorizer.may_use_cached_program
+        cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()
             if authorizer.client_functions is not None:
                 authorizer.client_functions.lower_limits()
+            can_cache = authorizer.may_use_cached_program
             rows = cursor.execute(sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)

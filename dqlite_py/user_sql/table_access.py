@@ -64,7 +64,7 @@ class TableAccess:
     read_tables: TableSet = NO_TABLES
     written_tables: TableSet = NO_TABLES
     uses_other_version_index: bool = False  # it uses an index that another SQLite version has built
-    _has_records: bool = False
+    has_records: bool = False  # SQLite has called the authorizer for it
     is_final: bool = False
     compiled_for: object = None  # the schema and the settings with which it last ran
     has_program: bool = False  # the sets include the tables of the program for ``compiled_for``
@@ -79,7 +79,7 @@ class TableAccess:
 
     def record(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
         """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""
-        self._has_records, self.is_final = True, False
+        self.has_records, self.is_final = True, False
         name = first.lower()
         self.object_names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
         if source:
@@ -108,7 +108,7 @@ class TableAccess:
         If the schema has virtual tables, or the authorizer reported nothing, the statement is
         assumed to read and write all tables.
         """
-        if has_virtual_tables or not self._has_records:
+        if has_virtual_tables or not self.has_records:
             self.read_tables = self.written_tables = None
         self.has_program &= compiled_for == self.compiled_for
         self.is_final, self.compiled_for = True, compiled_for

@@ -79,6 +79,8 @@ class LargeCommit(NamedTuple):
         Writer thread only.
         """
         wal = self.wal
+        while wal.successor is not None:
+            wal = wal.successor
         moved = wal.dropped_frames - self.dropped_frames
         places = [at - moved for at in self.frames[start:end]]
         pages = tuple((wal.page_numbers[at], wal.read_page(at)) for at in places)

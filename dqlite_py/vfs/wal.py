@@ -127,6 +127,7 @@ class VirtualWal:
         # The last frame of each page before ``pruned_up_to``.
         self._latest_at_prune: dict[int, int] = {}
         self._is_retired = self._is_writing = False  # see ``retire``
+        self.successor: VirtualWal | None = None  # has the frames of a retired WAL, at the same positions
 
     def retire(self, frames: int) -> VirtualWal:
         """Move the first ``frames`` frames to a new WAL, and return it.
@@ -137,7 +138,7 @@ class VirtualWal:
         self._is_retired = True
         while self._is_writing:
             apsw.sleep(1)
-        successor = copy(self)
+        successor = self.successor = copy(self)
         self.page_numbers, self.commit_sizes, self.page_images, self._overflow = [], [], [], None
         self._newest, self._latest_at_prune = {}, {}
         successor._is_retired = successor._is_writing = successor.is_over_limit = False  # noqa: SLF001
@@ -695,6 +696,11 @@ class WalIndex:
         return self._words[_MAX_FRAME]
 
     @property
+    def is_initialised(self) -> bool:
+        """Whether the index has a header."""
+        return bool(self._words[_FORMAT] & 0xFF)
+
+    @property
     def page_count(self) -> int:
         """The database size in pages, or 0 if the file size determines it."""
         return self._words[_PAGE_COUNT]
@@ -745,7 +751,7 @@ class WalIndex:
 
         If ``page_count`` is 0, SQLite derives the database size from the file size.
         """
-        if self._words[_FORMAT] & 0xFF:
+        if self.is_initialised:
             raise InvariantBroken(detail="the wal-index was initialised before replay")
         self._words[_BACKFILL] = 0
         self._words[_MARKS] = 0

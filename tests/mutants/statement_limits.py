@@ -30,7 +30,7 @@ MUTANTS: Final = (
     Mutant(
         name="cached-programs-keep-their-limits",
         within="Authorizer.may_use_cached_program",
-        old="not self.limits.literal_bytes or self.table_access.compiled_for == current",
+        old="not self.limits.literal_bytes or access.compiled_for == current",
         new="True",
         slip="SQLite recompiles a stale statement by itself",
         breaks="a statement's limits follow the views that it uses now",

@@ -68,6 +68,12 @@ def test_a_statement_that_reaches_a_reserved_name_is_refused_without_effect(data
     assert database.read(statement(SCHEMA)) == before
 
 
+def test_a_statement_is_checked_although_it_was_compiled_as_the_tail_of_another(database: Database) -> None:
+    sql = "CREATE TABLE _dqlite_own(a)"
+    assert write(database, f"PRAGMA user_version;{sql}").name == "SQLITE_MISUSE"
+    assert write(database, sql).name == "SQLITE_AUTH"
+
+
 @pytest.mark.parametrize(
     "sql",
     [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import sqlite3
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -196,8 +198,24 @@ def test_an_endless_call_times_out_while_a_virtual_table_stores_its_buffers(memb
         copy.execute(f"CREATE INDEX slow ON docs_segdir({call().replace('random()', 'level')})")
         connection.restore(copy)
         times_out(connection, "INSERT INTO docs VALUES ('lost')")
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute("INSERT INTO docs VALUES ('lost')")
+        times_out(connection, "COMMIT")
+        connection.rollback()
         assert connection.execute("SELECT * FROM docs").fetchall() == []
     churn(member, "app", 2)
+
+
+def test_large_transactions_commit_while_an_abandoned_query_holds_its_lock(member: ServerProcess) -> None:
+    query(member, call())
+    with closing(connect(member)) as connection:
+        for _ in range(4):  # a checkpoint begins while the parts of one are proposed
+            connection.execute("BEGIN IMMEDIATE")
+            for _ in range(5):
+                connection.execute(f"INSERT INTO filler {MEGABYTES}", (2,))
+            connection.execute("COMMIT")
+        assert connection.execute("SELECT count(*) FROM filler").fetchall() == [(40,)]
+    require_intact(member, [("kept",)])
 
 
 def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
@@ -228,6 +246,32 @@ def test_a_deposed_leader_applies_new_entries_while_its_write_and_its_query_stil
         assert old.client.get(b"key") == b"new"
         require_intact(old, [("kept",), ("new",)])
         assert abandoned_threads(old) == 2
+
+
+RESTARTING_PROGRAM = """
+import os, sqlite3, sys
+import dqlite_py
+
+for attempt in range(2):
+    with dqlite_py.Node(sys.argv[1], flags={"sql-statement-timeout": "300ms"}) as node:
+        connection = node.connect("app", create=True, autocommit=True)
+        connection.execute("CREATE TABLE IF NOT EXISTS t(a)")
+        connection.execute("INSERT INTO t VALUES (1)")
+        try:
+            connection.execute("BEGIN")
+            connection.execute(f"INSERT INTO t VALUES ({sys.argv[2]})")
+        except sqlite3.OperationalError:
+            connection.rollback()
+        print(connection.execute("SELECT count(*) FROM t").fetchone()[0], flush=True)
+        connection.close()
+os._exit(0)  # Python would wait for the abandoned threads
+"""
+
+
+def test_an_embedded_member_restarts_while_its_abandoned_statement_still_runs(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", RESTARTING_PROGRAM, str(tmp_path / "data"), call()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["1", "2"], done.stderr
 
 
 def cpu_ticks(member: ServerProcess) -> int:

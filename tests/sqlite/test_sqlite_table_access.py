@@ -166,11 +166,11 @@ def test_tables_are_reported_after_a_schema_change(session: apsw.Connection) -> 
     assert found >= {"counted", "child"}
 
 
-def test_a_compiled_statement_without_a_cached_record_accesses_all_tables(session: apsw.Connection) -> None:
+def test_a_compiled_statement_without_a_cached_record_is_compiled_again(session: apsw.Connection) -> None:
     query = "SELECT t FROM log"
     assert run(session, query)[1] == {"log"}
     Authorizer.for_connection(session)._access_cache.clear()  # as if many other statements had evicted it
-    assert run(session, query)[1] is None
+    assert run(session, query)[1] == {"log"}
 
 
 def test_virtual_tables_may_access_all_tables(session: apsw.Connection) -> None:

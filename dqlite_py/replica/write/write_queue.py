@@ -498,6 +498,11 @@ class InteractiveTransaction:
         return self._overdue_at_s <= self._scheduler.clock.now_s()
 
     @property
+    def has_pipeline_stopped(self) -> bool:
+        """Whether the transaction can no longer commit, usually because of a leader change. Thread-safe."""
+        return self._epoch != self._scheduler.epoch
+
+    @property
     def writer_thread(self) -> Worker:
         """The thread that runs the writes of the transaction's database."""
         return self._hosted.writer

@@ -55,6 +55,7 @@ def prepared(content: bytes) -> apsw.Connection:
     image = RestoreImage(files, is_over=bool)
     image.prepare(4096)
     connection = apsw.Connection(":memory:")
+    image.copy_server_tables(connection)
     connection.deserialize("main", b"".join(image.read_chunks(1 << 20)))
     return connection
 
@@ -309,6 +310,7 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
         ("CREATE VIRTUAL TABLE v USING fts5(a); DROP TABLE v_idx", "v_idx is missing or altered"),
         ("CREATE TABLE t(a); CREATE INDEX _dqlite_changes_kept_9 ON t(a)", "reserved prefix"),
         ("CREATE TABLE _dqlite_notes(a)", "reserved prefix"),
+        ("CREATE TABLE t(key REFERENCES _dqlite_requests)", "reserved prefix"),
         (
             "PRAGMA encoding='UTF-16'; CREATE TABLE t(a COLLATE backwards UNIQUE)",
             "converted from UTF-16.*sqlite_autoindex_t_1",
