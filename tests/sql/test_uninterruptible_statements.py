@@ -20,6 +20,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.user_sql.statements import MAX_ABANDONED_REPEATS, MAX_ABANDONED_STATEMENTS
+from harness.embedded import url as free_url
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
 from tests.kit.models import hostile_sql
@@ -252,8 +253,9 @@ RESTARTING_PROGRAM = """
 import os, sqlite3, sys
 import dqlite_py
 
+urls = {"listen_client_urls": sys.argv[3], "listen_peer_urls": sys.argv[4]}
 for attempt in range(2):
-    with dqlite_py.Node(sys.argv[1], flags={"sql-statement-timeout": "300ms"}) as node:
+    with dqlite_py.Node(sys.argv[1], **urls, flags={"sql-statement-timeout": "300ms"}) as node:
         connection = node.connect("app", create=True, autocommit=True)
         connection.execute("CREATE TABLE IF NOT EXISTS t(a)")
         connection.execute("INSERT INTO t VALUES (1)")
@@ -269,7 +271,7 @@ os._exit(0)  # Python would wait for the abandoned threads
 
 
 def test_an_embedded_member_restarts_while_its_abandoned_statement_still_runs(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", RESTARTING_PROGRAM, str(tmp_path / "data"), call()]
+    command = [sys.executable, "-c", RESTARTING_PROGRAM, str(tmp_path / "data"), call(), free_url(), free_url()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.stdout.split() == ["1", "2"], done.stderr
 
