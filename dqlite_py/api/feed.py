@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-import msgpack
-
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.routes import CallContext, RunAsCaller, SendResponse, send_with_timeout
 from dqlite_py.http.grpc.service import GrpcError
@@ -66,5 +64,4 @@ class ChangesHandler:
 
 
 def _response(event: FeedEvent) -> pb.ChangesResponse:
-    packed = b"" if event.changes is None else msgpack.packb(event.changes)
-    return pb.ChangesResponse(position=event.position, packed_changes=packed, more=event.more)
+    return pb.ChangesResponse(position=event.position, packed_changes=event.packed_changes, more=event.more)

@@ -152,7 +152,9 @@ class HttpAuthenticator:
             return False
         return parts.scheme == "https" or self._is_own_host(host)
 
-    async def make_call_context(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
+    async def make_call_context(
+        self, request: WebRequest, remaining_s: float | None = None, unsent_results: object = None
+    ) -> CallContext:
         """Build a ``CallContext`` with the HTTP request's credentials.
 
         A Basic user name and password are exchanged for an auth token. Raises the errors of
@@ -168,7 +170,9 @@ class HttpAuthenticator:
                 metadata["authorization"] = await self._token(
                     header[len(BASIC_AUTH_PREFIX) :].strip(), request.client_address
                 )
-        return CallContext(metadata, remaining_s, request.certificate_name, request.client_address)
+        return CallContext(
+            metadata, remaining_s, request.certificate_name, request.client_address, unsent_results=unsent_results
+        )
 
     async def resolve_caller(self, call: CallContext) -> Caller | None:
         """Return the authenticated user of a call, or None if there is none.

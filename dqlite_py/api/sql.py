@@ -21,6 +21,7 @@ from dqlite_py.api.routes import (
     routes_by_path,
     send_with_timeout,
 )
+from dqlite_py.api.unsent_results import UnsentResults
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
@@ -28,6 +29,7 @@ from dqlite_py.errors import NotCapable, OutcomeUnknown
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import may_read, require_query_permission, require_read_permission, require_write_permission
+from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.redaction import redact_error_messages
 from dqlite_py.sql.result_stream import ResultStream
@@ -46,15 +48,22 @@ class _SqlHandlers:
     """The gRPC handlers of the SQL service.
 
     They end a running stream if its user loses the necessary permission. For a user who may write
-    but not read, they remove rows and error details from the responses.
+    but not read, they remove rows and error details from the responses. They charge the
+    responses to the ``UnsentResults`` of a call that has them.
     """
 
     def __init__(self, service: SqlService, as_caller: RunAsCaller) -> None:
         self._service = service
+        self._admission = service.admission
         self._as_caller = as_caller
 
     async def execute(self, request: pb.ExecuteRequest, call: CallContext) -> pb.ExecuteResponse:
-        response = await self._service.execute(request, call.caller)
+        unsent: UnsentResults | None = call.unsent_results
+        if unsent is None:
+            response = await self._service.execute(request, call.caller)
+        else:
+            run = partial(self._service.execute, request, call.caller)
+            response = await unsent.write(self._admission, tenant_of(call.caller, request.database), request, run)
         if call.caller is not None and self._is_write_only(call.caller, request.database):
             failed = [response.error] if response.HasField("error") else []
             redact_error_messages([*failed, *response.refused], request.statements)
@@ -77,14 +86,16 @@ class _SqlHandlers:
 
         Raises NotRead if the client stops reading for a minute.
         """
-        await self._as_caller(call, partial(self._query, self._service.query, request, send))
+        await self._as_caller(call, partial(self._query, self._service.query, request, send, call.unsent_results))
 
     async def snapshot(self, requests: AsyncIterator[pb.QueryRequest], send: SendResponse, call: CallContext) -> None:
         """Serve one read transaction: stream the result of each query, until the client ends the call."""
         with closing(self._service.create_read_transaction()) as transaction:
             async for request in requests:
                 try:
-                    await self._as_caller(call, partial(self._query, transaction.query, request, send))
+                    await self._as_caller(
+                        call, partial(self._query, transaction.query, request, send, call.unsent_results)
+                    )
                 except NotCapable:
                     await send_with_timeout(send, pb.QueryResponse(unfinished=True))
                 else:
@@ -95,6 +106,7 @@ class _SqlHandlers:
         start: Callable[[pb.QueryRequest, Caller | None], Awaitable[ResultStream]],
         request: pb.QueryRequest,
         send: SendResponse,
+        unsent: UnsentResults | None,
         caller: Caller | None,
     ) -> None:
         auth_cache = self._service.auth_cache
@@ -110,12 +122,18 @@ class _SqlHandlers:
             result = await start(request, caller)
             try:
                 async for chunk in result.responses():
+                    if unsent is not None and chunk.columns:
+                        unsent.add_columns(self._admission, result.tenant, chunk)
                     await send_with_timeout(send, chunk)
             finally:
                 result.close()
 
     def read(self, request: pb.QueryRequest, call: CallContext) -> Awaitable[pb.QueryResponse]:
-        return self._service.query_unary(request, call.caller)
+        unsent: UnsentResults | None = call.unsent_results
+        if unsent is None:
+            return self._service.query_unary(request, call.caller)
+        run = partial(self._service.query_unary, request, call.caller)
+        return unsent.read(self._admission, tenant_of(call.caller, request.database), run)
 
     async def transact(
         self, requests: AsyncIterator[pb.TransactRequest], send: SendResponse, call: CallContext
@@ -124,12 +142,19 @@ class _SqlHandlers:
         until the transaction ends or the client disconnects.
         """
         transaction, database = self._service.create_transaction_proxy(), ""
+        unsent: UnsentResults | None = call.unsent_results
+        if unsent is not None:
+            unsent.release()
 
         async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
             handle = transaction.forward if transaction.is_open else transaction.begin
             response = await handle(request, caller)
             if response.HasField("error") and caller and self._is_write_only(caller, database):
                 redact_error_messages([response.error], request.batch.statements or [request.execute])
+            if unsent is not None and response.open:
+                response = await unsent.add_step(self._admission, tenant_of(caller, database), response)
+                if not response.open:
+                    await transaction.abort()
             return response
 
         try:

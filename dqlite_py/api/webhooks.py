@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from dqlite_py.api.routes import Route, root_routes
@@ -30,9 +31,9 @@ def routes(service: WebhookService) -> list[Route]:
     )
 
 
-def encode_json(value: Any) -> str:
-    """Return a value as JSON, in the same encoding as ``GET /db/changes``."""
+def encode_json(value: Any) -> Iterator[bytes]:
+    """Yield the JSON of a value in parts of bounded size, in the same encoding as ``GET /db/changes``."""
     # Imported late to keep the start fast.
     from dqlite_py.api.sql_http.json_codec import get_json_writer
 
-    return get_json_writer().encode_value(value, 0)
+    return get_json_writer().encode_in_parts(value)

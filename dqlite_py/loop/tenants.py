@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from dqlite_py.errors import TooManyRequests
 
 # Across all databases, one user may hold this multiple of the free capacity.
 _USER_FACTOR: Final = 2
+_NO_LOCK: Final = nullcontext()
 
 
 class Tenant(NamedTuple):
@@ -72,19 +73,23 @@ class FairQuota:
         self._held: dict[Tenant | str, int] = {}  # by tenant, and by the name of a user
         self._waiters: dict[Tenant, deque[tuple[int, asyncio.Future[None]]]] = {}
 
-    def try_acquire(self, tenant: Tenant, amount: int = 1) -> bool:
-        """Acquire ``amount`` of the quota; return False if ``tenant`` already has its fair share."""
+    def is_available_to(self, tenant: Tenant) -> bool:
+        """Return whether ``tenant`` holds less than its fair share."""
         held, free, user = self._held, self.free_capacity, tenant.user
-        own = held.get(tenant, 0)
-        if own >= free:
+        return held.get(tenant, 0) < free and not (user and held.get(user, 0) >= _USER_FACTOR * free)
+
+    def try_acquire(self, tenant: Tenant, amount: int = 1, *, force: bool = False) -> bool:
+        """Acquire ``amount`` of the quota; return False if ``tenant`` already has its fair share.
+
+        ``force`` records an amount that is already in use, even beyond that share.
+        """
+        if not (force or self.is_available_to(tenant)):
             return False
-        if user:
-            of_user = held.get(user, 0)
-            if of_user >= _USER_FACTOR * free:
-                return False
-            held[user] = of_user + amount
-        held[tenant] = own + amount
-        self.free_capacity = free - amount
+        held = self._held
+        if user := tenant.user:
+            held[user] = held.get(user, 0) + amount
+        held[tenant] = held.get(tenant, 0) + amount
+        self.free_capacity -= amount
         return True
 
     def acquire_or_raise(self, tenant: Tenant, amount: int = 1) -> None:
@@ -92,20 +97,23 @@ class FairQuota:
         if not self.try_acquire(tenant, amount):
             raise TooManyRequests
 
-    async def acquire(self, tenant: Tenant, amount: int = 1) -> None:
+    async def acquire(self, tenant: Tenant, amount: int = 1, lock: AbstractContextManager[object] = _NO_LOCK) -> None:
         """Acquire ``amount`` of the quota, waiting until ``tenant`` is below its fair share.
 
-        Waiting tenants are served round-robin.
+        Waiting tenants are served round-robin. If other threads acquire this quota, ``lock`` must
+        guard it, and only the event loop may release it.
         """
-        if tenant not in self._waiters and self.try_acquire(tenant, amount):
-            return
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.setdefault(tenant, deque()).append((amount, granted))
+        with lock:
+            if tenant not in self._waiters and self.try_acquire(tenant, amount):
+                return
+            granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.setdefault(tenant, deque()).append((amount, granted))
         try:
             await granted
         except asyncio.CancelledError:
             if not granted.cancelled():
-                self.release(tenant, amount)
+                with lock:
+                    self.release(tenant, amount)
             raise
 
     def release(self, tenant: Tenant, amount: int = 1) -> None:

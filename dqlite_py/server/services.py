@@ -253,7 +253,7 @@ class ServerServices:
         """Build the service that pushes the changes of SQL databases to URLs."""
         world = self._world
         self.webhooks = WebhookService(
-            self._replica, self._machine.auth, world.clock, world.random, webhooks.encode_json
+            self._replica, self._machine.auth, world.clock, world.random, webhooks.encode_json, self.feeds.admission
         )
         self._routes += webhooks.routes(self.webhooks)
         self.background_tasks.append(self.webhooks.run)

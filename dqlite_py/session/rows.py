@@ -140,11 +140,33 @@ class ResultSet:
 NO_ROWS = ResultSet()  # shared by all cursors that have not run a statement
 
 
-def to_result_set(result: sql_pb2.Result, verb: str) -> ResultSet:
-    """Return the result set of a statement that ran on the leader, with its change counters."""
+class _PackedChunks:
+    """The packed rows of a result as a stream, because decoded rows take many times as much memory."""
+
+    def __init__(self, result: sql_pb2.Result) -> None:
+        self._chunks = iter(result.packed_rows)
+
+    async def send(self, message: object) -> None:
+        raise AssertionError(f"a cursor has sent {message!r}")
+
+    async def receive(self) -> sql_pb2.QueryResponse | None:
+        chunk = next(self._chunks, None)
+        return None if chunk is None else sql_pb2.QueryResponse(packed_rows=chunk)
+
+    def cancel(self) -> None:
+        self._chunks = iter(())
+
+
+def to_result_set(result: sql_pb2.Result, verb: str, *, is_lazy: bool = False) -> ResultSet:
+    """Return the result set of a statement that ran on the leader, with its change counters.
+
+    With ``is_lazy``, packed rows are decoded as they are fetched.
+    """
+    stream = _PackedChunks(result) if is_lazy and result.packed_rows else None
     return ResultSet(
         result.columns,
-        decode_rows(result),
+        decode_rows(result) if stream is None else (),
+        stream=stream,
         rowcount=result.rows_affected if verb in DML_VERBS else -1,
         last_insert_rowid=result.last_insert_rowid if verb in INSERT_VERBS else None,
     )

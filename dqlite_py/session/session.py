@@ -36,7 +36,6 @@ Transaction = ClientTransaction | DeferredTransaction
 # Looking up a member of an enumeration is slow in Python 3.11.
 _IDLE, _READING, _WRITING = State.IDLE, State.READING, State.WRITING
 _ALREADY_ABORTED_REASON: Final = "an earlier error or interruption ended it"
-_UNSENT_RESULTS_REASON: Final = "other clients have not yet read their large results"
 
 
 class AutoBegin(Enum):
@@ -55,9 +54,7 @@ class Policy(NamedTuple):
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
-    max_buffered_bytes: int | None = None  # of a query on a snapshot; the rest is streamed
-    # Charges the result of a statement on the leader to a memory quota. False aborts the transaction.
-    try_reserve_result: Callable[[sql_pb2.Result], bool] | None = None
+    max_buffered_bytes: int | None = None  # of a result; the rest is streamed, or decoded as it is fetched
     # Runs a query outside a transaction without a server, or returns None.
     read_directly: Callable[[Session, Analysis, ParameterValues, Consistency], ResultSet | None] | None = None
 
@@ -264,8 +261,10 @@ class Session:
                 return rows
             begin = AutoBegin.ALWAYS if self.queries.tracks_reads else None  # the leader reports no read set
         if self.state is _IDLE and begin is None:
-            return to_result_set(await self._commit_alone(analysis, chunks), analysis.verb)
-        return to_result_set(await self.guarded(self._in_transaction(analysis, chunks, begin)), analysis.verb)
+            result = await self._commit_alone(analysis, chunks)
+        else:
+            result = await self.guarded(self._in_transaction(analysis, chunks, begin))
+        return to_result_set(result, analysis.verb, is_lazy=self.policy.max_buffered_bytes is not None)
 
     async def _query(self, analysis: Analysis, statement: sql_pb2.Statement, level: Consistency) -> ResultSet | None:
         """Run a query without the write lock. Return None if only a transaction on the leader can run it."""
@@ -670,9 +669,6 @@ class Session:
                 if not (left and transaction.is_replayable):
                     raise
                 transaction = await self._replay(transaction)
-        if self.policy.try_reserve_result is not None and not self.policy.try_reserve_result(result):
-            transaction.abort()
-            raise exceptions.transaction_lost_error(_UNSENT_RESULTS_REASON)
         return result
 
     def _begin_message(self, reads: ReadSet) -> Request.Begin:

@@ -7,13 +7,15 @@ cannot take all of it. These limits are separate from those of etcd's API.
 from __future__ import annotations
 
 import threading
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from dqlite_py.auth.state import Caller
-from dqlite_py.errors import TooManyRequests
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant
+
+T = TypeVar("T")
 
 MAX_REQUESTS_BYTES = 48 << 20
 REQUEST_OVERHEAD_BYTES: Final = 16 << 10
@@ -22,7 +24,7 @@ REQUEST_OVERHEAD_BYTES: Final = 16 << 10
 It also limits the requests that a member forwards to the leader to 3,072, which leaves a quarter of
 the peer transport's concurrent calls to etcd's writes.
 """
-MAX_WRITE_RESULTS_BYTES = 32 << 20  # results of writes that wait for their commit
+MAX_RESULTS_BYTES = 64 << 20  # whole results and changes that wait for their commit or their client, in any protocol
 MAX_BUFFERED_ROWS_BYTES = 16 << 20  # further rows are spooled to files
 MAX_UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
 SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the request's overhead
@@ -91,7 +93,7 @@ class ResultMemory:
     The first 16 KiB are not charged, so a small result is never refused or spilled to disk.
     """
 
-    __slots__ = ("_charged_bytes", "_held_bytes", "_is_closed", "_lock", "_quota", "_tenant")
+    __slots__ = ("_charged_bytes", "_is_closed", "_lock", "_quota", "_tenant", "held_bytes")
 
     def __init__(self, quota: FairQuota, lock: threading.Lock, tenant: Tenant) -> None:
         """Create a counter for the memory of one request's results, starting at zero.
@@ -100,50 +102,73 @@ class ResultMemory:
         and database. ``lock`` guards the quota, which threads share.
         """
         self._quota, self._lock, self._tenant = quota, lock, tenant
-        self._held_bytes = self._charged_bytes = 0
+        self.held_bytes = self._charged_bytes = 0
         self._is_closed = False
 
-    def try_reserve(self, size_bytes: int) -> bool:
+    def try_reserve(self, size_bytes: int, *, force: bool = False) -> bool:
         """Reserve ``size_bytes`` more for the request's results.
 
-        Return False if the memory quota of the request's user and database is used up.
+        Return False if the memory quota of the request's user and database is used up. ``force``
+        exceeds the quota instead, for a result that must not be lost.
         """
         with self._lock:
-            held_bytes = self._held_bytes + size_bytes
+            held_bytes = self.held_bytes + size_bytes
             due_bytes = held_bytes - SMALL_RESULT_BYTES - self._charged_bytes
             if due_bytes > 0:
-                if self._is_closed or not self._quota.try_acquire(self._tenant, due_bytes):
+                if self._is_closed or not self._quota.try_acquire(self._tenant, due_bytes, force=force):
                     return False
                 self._charged_bytes += due_bytes
-            self._held_bytes = held_bytes
+            self.held_bytes = held_bytes
             return True
 
-    def reserve_or_raise(self, size_bytes: int) -> None:
-        """Reserve memory for the request's only result. Raises TooManyRequests if none is free."""
-        if size_bytes > SMALL_RESULT_BYTES:
-            self.release_all()  # a batch may run a request again
-            if not self.try_reserve(size_bytes):
-                raise TooManyRequests
+    def try_cover(self, size_bytes: int) -> bool:
+        """Ensure that a result of ``size_bytes`` is reserved, without releasing any. Return False if none is free."""
+        return size_bytes <= SMALL_RESULT_BYTES or self.try_reserve(max(0, size_bytes - self.held_bytes))
+
+    async def reserve(self, size_bytes: int) -> None:
+        """(on the event loop) Reserve ``size_bytes`` more, and wait for other results to be sent if necessary."""
+        if not self.try_reserve(size_bytes):
+            await self._quota.acquire(self._tenant, size_bytes, self._lock)
+            self.try_reserve(size_bytes, force=True)
+            with self._lock:
+                self._quota.release(self._tenant, size_bytes)
+
+    async def hold(self, read: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+        """(on the event loop) Return the result of ``read``, and reserve its size in place of the previous result's.
+
+        If no memory is free, the result is discarded, and ``read`` is called again once there is some.
+        It must therefore have no effect.
+        """
+        self.release_all()
+        result = await read()
+        if not self.try_reserve(size_bytes := size_of(result)):
+            del result
+            await self.reserve(size_bytes)
+            result = await read()
+            self.try_reserve(size_of(result), force=True)
+            self.release(size_bytes)
+        return result
 
     def try_resize(self, size_bytes: int) -> bool:
         """Change the reserved amount to ``size_bytes``. Return False if the quota allows no growth."""
-        if size_bytes > self._held_bytes:
-            return self.try_reserve(size_bytes - self._held_bytes)
-        self.release(self._held_bytes - size_bytes)
+        if size_bytes > self.held_bytes:
+            return self.try_reserve(size_bytes - self.held_bytes)
+        self.release(self.held_bytes - size_bytes)
         return True
 
     def release(self, size_bytes: int) -> None:
         """Release ``size_bytes`` of the reserved memory."""
         with self._lock:
-            self._held_bytes = max(0, self._held_bytes - size_bytes)
-            freed_bytes = self._charged_bytes - max(0, self._held_bytes - SMALL_RESULT_BYTES)
+            self.held_bytes = max(0, self.held_bytes - size_bytes)
+            freed_bytes = self._charged_bytes - max(0, self.held_bytes - SMALL_RESULT_BYTES)
             if freed_bytes:
                 self._charged_bytes -= freed_bytes
                 self._quota.release(self._tenant, freed_bytes)
 
     def release_all(self) -> None:
         """Release all reserved memory."""
-        self.release(self._held_bytes)
+        if self.held_bytes:
+            self.release(self.held_bytes)
 
     def close(self) -> None:
         """Release all reserved memory, and refuse further reservations.
@@ -168,7 +193,7 @@ class SqlAdmission:
         self.temporary_hold_quota = FairQuota(MAX_TEMPORARY_HOLDS)
         self.temporary_memory_quota = FairQuota(MAX_TEMPORARY_MEMORY_BYTES)
         self.temporary_disk_quota = FairQuota(MAX_TEMPORARY_DISK_BYTES)
-        self.write_result_quota = FairQuota(MAX_WRITE_RESULTS_BYTES)
+        self.result_quota = FairQuota(MAX_RESULTS_BYTES)
         self.buffered_row_quota = FairQuota(MAX_BUFFERED_ROWS_BYTES)
         self.unspooled_row_quota = FairQuota(MAX_UNSPOOLED_ROWS_BYTES)
         self.stream_time_share = LoopShare(STREAMS_BUDGET_S)
@@ -214,12 +239,12 @@ class SqlAdmission:
         memory, disk = self.temporary_memory_quota, self.temporary_disk_quota
         return ResultMemory(memory, self._lock, tenant), ResultMemory(disk, self._lock, tenant)
 
-    def write_result_memory_counter(self, tenant: Tenant) -> ResultMemory:
-        """Return a counter that charges the result of one write to the memory quota.
+    def result_memory_counter(self, tenant: Tenant) -> ResultMemory:
+        """Return a counter that charges the whole results of one request, feed or webhook to the memory quota.
 
-        The caller must close it.
+        The caller must close it. Other threads may only enlarge it.
         """
-        return ResultMemory(self.write_result_quota, self._lock, tenant)
+        return ResultMemory(self.result_quota, self._lock, tenant)
 
     def query_rows_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the buffered rows of one query to the memory quota.

@@ -47,12 +47,8 @@ def has_same_rows(
     deadline.start_lazily()
 
     def query(reader: SqlConnection) -> pb.Result:
-        runner = StatementRunner(
-            reader, is_late=deadline.is_expired, deadline=deadline, max_result_bytes=MAX_RESULT_BYTES
-        )
-        return values.encode_result(
-            runner.run(statement.sql, values.decode_parameters(statement)), packs_rows=packs_rows
-        )
+        runner = StatementRunner(reader, is_late=deadline.is_expired, deadline=deadline, max_result_bytes=0)
+        return values.ResultEncoder(MAX_RESULT_BYTES, packs_rows=packs_rows).run(runner, statement)[1]
 
     try:
         committed = snapshot.run_in_write_transaction(session, query, MAX_PAGES)

@@ -13,9 +13,10 @@ before each heartbeat.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from string import hexdigits
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -28,16 +29,19 @@ from dqlite_py.loop.tenants import charged_to
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.user_databases import UserDatabases
+from dqlite_py.sql import values
 from dqlite_py.sql.access import require_read_permission
-from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_connection_as_sql_client
+from dqlite_py.sql.admission import AdmissionTicket, ResultMemory, SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.change_log import ChangeChunk
 
 MAX_READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
+# The encoded events of one read. They repeat the names in every change, so they can be far larger than the log.
+MAX_EVENTS_BYTES: Final = 4 << 20
 _READ_COST_S: Final = 0.0001  # estimated event loop time per read
 _MID_TRANSACTION_SUFFIX: Final = "m"  # marks a position inside a transaction
-_DIGITS: Final = 16  # hexadecimal digits of a position
+_POSITION: Final = re.compile(r"([0-9a-fA-F]{16})(?:(m)(?:([0-9a-f]{8})m)?)?")
 HEARTBEAT_INTERVAL_S: Final = 10.0  # also the interval of staleness checks
 # How many election timeouts a member without a leader waits before it ends a feed. A new feed
 # fails soon, so that its client has time for the other servers. An open one outlasts a failover.
@@ -71,14 +75,22 @@ class NotKept(RequestRefused):
 class FeedEvent:
     """An event of a change feed: a committed transaction, a part of one, or a heartbeat.
 
-    ``more`` is true if further parts of the same transaction follow. ``changes`` is None in a
-    heartbeat. It is empty in a last part that only marks the end of a transaction. A feed that
-    resumes at ``position`` misses nothing and repeats nothing.
+    ``more`` is true if further parts of the same transaction follow. ``packed_changes`` is a
+    MessagePack array, or has no bytes in a heartbeat. The array is empty in a last part that only marks
+    the end of a transaction. A feed that resumes at ``position`` misses nothing and repeats nothing.
     """
 
     position: str
-    changes: list[Change] | None = None
+    packed_changes: bytes = b""
     more: bool = False
+
+
+class _FeedPosition(NamedTuple):
+    """The point in the change log up to which a feed has been read."""
+
+    number: int
+    is_mid_transaction: bool = False  # the client has only a part of a transaction
+    record_count: int = 0  # it also has this many records of the next chunk
 
 
 class ChangeFeeds:
@@ -91,25 +103,24 @@ class ChangeFeeds:
         self.is_stopped = False
         self._prefix = f"{replica.cluster_id & 0xFFFFFFFF:08x}-"
 
-    def format_position(self, number: int, *, mid_transaction: bool = False) -> str:
+    def format_position(self, place: _FeedPosition) -> str:
         """Format a position in the change log as the string with which clients resume a feed.
 
         Within one cluster, these strings sort in the order of their positions.
         """
-        suffix = _MID_TRANSACTION_SUFFIX if mid_transaction else ""
-        return f"{self._prefix}{number:0{_DIGITS}x}{suffix}"
+        suffix = _MID_TRANSACTION_SUFFIX if place.is_mid_transaction else ""
+        within_chunk = f"{place.record_count:08x}{suffix}" if place.record_count else ""
+        return f"{self._prefix}{place.number:016x}{suffix}{within_chunk}"
 
-    def parse_position(self, position: str) -> tuple[int, bool]:
+    def parse_position(self, position: str) -> _FeedPosition:
         """Parse the string with which a client resumes a change feed.
 
-        Return a pair: the position in the change log, and whether that position is in the middle of
-        a transaction. Raises UnknownPosition if the string is malformed or comes from another
-        cluster.
+        Raises UnknownPosition if the string is malformed or comes from another cluster.
         """
-        digits = position.removeprefix(self._prefix).removesuffix(_MID_TRANSACTION_SUFFIX)
-        if len(digits) != _DIGITS or set(digits) - set(hexdigits):
+        match = _POSITION.fullmatch(position.removeprefix(self._prefix))
+        if match is None:
             raise UnknownPosition
-        return int(digits, 16), position.endswith(_MID_TRANSACTION_SUFFIX)
+        return _FeedPosition(int(match[1], 16), bool(match[2]), int(match[3] or "0", 16))
 
     def stop(self) -> None:
         """End all feeds with ServerStopped, so that their clients resume on another member."""
@@ -121,13 +132,6 @@ class ChangeFeeds:
     def open_reader(self, database: str, tables: Collection[str], since: str) -> FeedReader:
         """Return a new ``FeedReader`` for the database. The caller must close it."""
         return FeedReader(self, database, tables, since)
-
-
-class _FeedPosition(NamedTuple):
-    """The point in the change log up to which a feed has been read."""
-
-    number: int
-    is_mid_transaction: bool = False  # the client has only a part of a transaction
 
 
 class FeedReader:
@@ -142,16 +146,18 @@ class FeedReader:
         self._feeds = feeds
         self._database = database
         self._tables = frozenset(name.lower() for name in tables)
-        self._position = _FeedPosition(*feeds.parse_position(since)) if since else None
+        self._position = feeds.parse_position(since) if since else None
         self._seen_index = 0  # the database's newest log index before the last read
         self._has_caught_up = False
         # Taken at the first read, when the user is known.
         self._ticket: AdmissionTicket | None = None
+        self._memory: ResultMemory | None = None  # of the events that were last returned
 
     def close(self) -> None:
-        """Release this reader's share of the member's quota of feeds."""
-        if self._ticket is not None:
-            self._ticket.close()
+        """Release this reader's share of the member's quotas."""
+        for share in (self._ticket, self._memory):
+            if share is not None:
+                share.close()
 
     async def wait_linearizable(self) -> None:
         """Return once this member has applied everything that was acknowledged before the call.
@@ -171,6 +177,7 @@ class FeedReader:
     async def read(self, caller: Caller | None) -> list[FeedEvent]:
         """Return the next events, or an empty list if this member has none for this reader.
 
+        The events count against the quota of results until the next call, which may wait for memory.
         After an error the call may be repeated without missing an event. Raises DatabaseNotFound,
         NothingKept, NotKept, UnknownPosition, an AuthRefusal, ServerStopped during shutdown,
         TooManyRequests, or the errors of ``catch_up``.
@@ -182,6 +189,7 @@ class FeedReader:
             mark_connection_as_sql_client(caller, name)
             self._ticket = feeds.admission.admit_feed(caller, name)
         tenant = self._ticket.tenant
+        memory = self._memory = self._memory or feeds.admission.result_memory_counter(tenant)
         while True:
             # One commit wakes all feeds of its database.
             await feeds.admission.stream_time_share.admit(tenant.name, _READ_COST_S)
@@ -189,7 +197,7 @@ class FeedReader:
                 raise ServerStopped
             require_read_permission(await feeds.auth_cache.committed_state(), caller, name)
             with charged_to(tenant):
-                events, reached, last = await self._read()
+                events, reached, last = await memory.hold(self._read, _events_bytes)
             # Check again: the changes may be newer than the permissions checked above.
             require_read_permission(await feeds.auth_cache.committed_state(), caller, name)
             self._position = reached
@@ -199,11 +207,10 @@ class FeedReader:
     def heartbeat(self) -> FeedEvent:
         """Return a heartbeat: an event without changes that reports the feed's resume position."""
         assert self._position is not None
-        return self._event(self._position, None)
+        return self._event(self._position, b"")
 
-    def _event(self, place: _FeedPosition, changes: list[Change] | None) -> FeedEvent:
-        position = self._feeds.format_position(place.number, mid_transaction=place.is_mid_transaction)
-        return FeedEvent(position, changes, place.is_mid_transaction)
+    def _event(self, place: _FeedPosition, packed_changes: bytes) -> FeedEvent:
+        return FeedEvent(self._feeds.format_position(place), packed_changes, place.is_mid_transaction)
 
     async def wait_for_change(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` for a change, and return whether there may be more to read."""
@@ -244,28 +251,43 @@ class FeedReader:
         first, last = ends
         if reached is None:
             reached = _FeedPosition(last)
-            return [self._event(reached, None)], reached, last
+            return [self._event(reached, b"")], reached, last
         if reached.number < first - 1:
-            raise NotKept(position=self._feeds.format_position(last))
+            raise NotKept(position=self._feeds.format_position(_FeedPosition(last)))
         if reached.number > last:
             raise UnknownPosition
         return events, reached, last
 
     def _events(self, place: _FeedPosition, chunks: Sequence[ChangeChunk]) -> tuple[list[FeedEvent], _FeedPosition]:
-        """(on a reader thread) Decode chunks of the change log into events for a change feed.
+        """(on a reader thread) Encode chunks of the change log as events, up to about MAX_EVENTS_BYTES.
 
-        Return a pair: the events, and the feed's position after the last chunk.
+        Return a pair: the events, and the feed's position after them.
         """
         events: list[FeedEvent] = []
-        changes: list[Change] = []
+        changes: list[bytes] = []
+        pack, left_bytes = msgpack.Packer().pack, MAX_EVENTS_BYTES
         for chunk in chunks:
-            changes += decode_changes(chunk.data, self._tables)
+            records = islice(enumerate(_decode_records(chunk.data, self._tables)), place.record_count, None)
+            for number, record in records:
+                if record and left_bytes < 0:
+                    if changes:
+                        place = _FeedPosition(place.number, True, number)
+                        events.append(self._event(place, values.pack_array(len(changes), changes)))
+                    return events, place
+                for change in record:
+                    changes.append(pack(change))
+                    left_bytes -= len(changes[-1])
             is_reported = bool(changes) or (place.is_mid_transaction and chunk.ends_transaction)
+            place = _FeedPosition(chunk.position, place.is_mid_transaction)
             if is_reported and (chunk.ends_transaction or chunk is chunks[-1]):
                 place = _FeedPosition(chunk.position, not chunk.ends_transaction)
-                events.append(self._event(place, changes))
+                events.append(self._event(place, values.pack_array(len(changes), changes)))
                 changes = []
-        return events, _FeedPosition(chunks[-1].position, place.is_mid_transaction)
+        return events, place
+
+
+def _events_bytes(outcome: tuple[list[FeedEvent], _FeedPosition, int]) -> int:
+    return sum([len(event.packed_changes) for event in outcome[0]])
 
 
 def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
@@ -273,23 +295,30 @@ def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change
 
     If ``wanted`` is not empty, only the changes of these tables (named in lower case) are yielded.
     """
+    return chain.from_iterable(_decode_records(data, wanted))
+
+
+def _decode_records(data: bytes, wanted: Collection[str]) -> Iterator[list[Change]]:
+    """Yield a list of the wanted changes for each record of a chunk, so that positions do not depend on ``wanted``."""
     unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
     unpacker.feed(data)
     tables = [
         (name, columns, not wanted or name.lower() in wanted) for name, columns in (unpacker.unpack() if data else ())
     ]
     for kind, *rest in unpacker:
+        changes: list[Change] = []
         if kind == "schema":
             sql, names = rest
             if not wanted or any(name.lower() in wanted for name in names):
-                yield {"op": "schema", "sql": sql, "tables": names}
+                changes.append({"op": "schema", "sql": sql, "tables": names})
                 if wanted and (renamed := _renamed_into(sql, names, wanted)):
-                    yield {"op": "reread", "table": renamed}
+                    changes.append({"op": "reread", "table": renamed})
         elif kind == "reread":
             if not wanted or rest[0].lower() in wanted:
-                yield {"op": "reread", "table": rest[0]}
+                changes.append({"op": "reread", "table": rest[0]})
         elif tables[kind][2]:
-            yield _row_change(*tables[kind][:2], *rest)
+            changes.append(_row_change(*tables[kind][:2], *rest))
+        yield changes
 
 
 def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> str:

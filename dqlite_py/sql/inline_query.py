@@ -287,8 +287,12 @@ class InlineQueryRunner:
         packed = self._pack(result.rows)
         if len(packed) > unary_query.MAX_SHORT_RESULT_BYTES:
             return None
+        try:
+            head = _encoded_header(result.columns, result.read_tables, registered is not None)
+        except NeedsReaderThread:
+            return None
         self._runs_long = False
-        return _encoded_header(result.columns, result.read_tables, registered is not None), packed
+        return head, packed
 
     def _is_late(self) -> bool:
         if self._cpu_deadline is None:  # most queries finish before the progress handler runs
@@ -312,7 +316,8 @@ def _encoded_header(
 ) -> bytes:
     """Serialize the part of a query response that lists its columns and the tables that it read.
 
-    The result is cached, because serializing it takes longer than looking up a row.
+    The result is cached, because serializing it takes longer than looking up a row. Raises
+    NeedsReaderThread, which is not cached, if a schema change has made that part too large.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
     response = pb.QueryResponse(
@@ -321,4 +326,6 @@ def _encoded_header(
         needs_no_callbacks=needs_no_callbacks,
     )
     encoded: bytes = response.SerializeToString()
+    if len(encoded) > unary_query.MAX_SHORT_RESULT_BYTES:
+        raise NeedsReaderThread
     return encoded

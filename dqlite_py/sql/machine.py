@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from dqlite_py import released_errors
+from dqlite_py.errors import TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -176,13 +178,15 @@ class SqlMachine:
             with command.writer_claim or _NO_CLAIM:
                 outcome = self._execute_once(session, command)
         except StatementError as error:
+            traceback.clear_frames(error.__traceback__)  # the batch retains the error, but must not retain its rows
             raise command.cpu_deadline.reword_error_if_cancelled(error) from error
         except NeedsCallbacks:
             raise whole_request_error(SQLITE_BUSY_SNAPSHOT, _NEEDS_TRANSACTION_MESSAGE) from None
         except BUG_EXCEPTIONS as error:
             raise log_bug_as_internal_error(error) from error
-        if command.memory is not None:
-            command.memory.reserve_or_raise(outcome.response.ByteSize())
+        if command.memory is not None and not command.memory.try_cover(values.memory_bytes(outcome.response)):
+            del outcome  # the traceback would retain it
+            raise TooManyRequests
         return outcome
 
     def _execute_once(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
@@ -247,7 +251,7 @@ class SqlMachine:
             session,
             is_late=cpu_deadline.is_expired,
             deadline=cpu_deadline,
-            max_result_bytes=MAX_RESULT_BYTES,
+            max_result_bytes=0,
             may_return_rows=command.may_read,
             continue_on_error=request.each,
             state=values.decode_write_connection_state(request, self._version()),
@@ -255,24 +259,25 @@ class SqlMachine:
             registered=values.decode_registered_names(request),
         )
         before_bytes = database_size_bytes(session) if self._quota_bytes else 0
-        response, writes = pb.ExecuteResponse(), False
+        response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
         try:
             for statement in request.statements:
                 self.write_intent.before_statement(session, statements, statement.sql)
                 try:
-                    result = statements.run(statement.sql, values.decode_parameters(statement))
+                    result, encoded = encoder.run(statements, statement)
                 except StatementError as error:
                     may_go_on = request.each and statements.can_continue_after_error
                     if not may_go_on or error.code in _REQUEST_LEVEL_CODES:
                         raise
+                    encoder.count(statements, len(error.message))
                     response.refused.append(values.encode_error(error))
                     response.results.add()
                     kept = statements.tables_written_despite(error)
                     writes, tables = writes or kept != NO_TABLES, union_tables(tables, kept)
                     continue
                 self.write_intent.after_statement(writes=result.may_have_written)
-                response.results.append(values.encode_result(result))
+                response.results.append(encoded)
                 writes |= result.may_have_written
                 tables = union_tables(tables, result.written_tables)
             if tables is None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import struct
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final
@@ -60,9 +59,6 @@ _LARGE_CHUNK_BYTES: Final = 32 << 10  # larger chunks are charged when read back
 # Roughly the time that the event loop needs for one message of packed and of plain rows.
 _PACKED_MESSAGE_S: Final = 0.0001
 _ROWS_MESSAGE_S: Final = 0.001
-_ANY_SIZE: Final = 1 << 62
-_ARRAY: Final = struct.Struct(">BI")  # MessagePack's header of an array of any length
-_ARRAY_32: Final = 0xDD
 
 
 class _RowLimitReached(Exception):
@@ -146,12 +142,13 @@ class ResultStream:
             session,
             is_late=self._is_late,
             deadline=self._cpu_deadline,
-            max_result_bytes=_ANY_SIZE,
+            max_result_bytes=0,
             state=values.decode_query_connection_state(request, self.version),
             registered=self.registered,
         )
 
         def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
+            values.columns_bytes(statements, columns)
             self._columns, self._tables = columns, self._tables_of(statements)
             # Rows are encoded one by one, because the next may be large and two large rows should
             # not be in memory together. This loop takes most of a scan's time.
@@ -168,8 +165,8 @@ class ResultStream:
                     time_slices.wait_for_slice(self.tenant.name)
 
         try:
-            result = statements.run(sql or statement.sql, values.decode_parameters(statement), take)
-            self._columns, self._tables = result.columns, self._tables_of(statements)
+            statements.run(sql or statement.sql, values.decode_parameters(statement), take)
+            self._tables = self._tables_of(statements)
         except _RowLimitReached:
             pass
         except NeedsCallbacks:
@@ -245,7 +242,7 @@ class ResultStream:
         rows = self._pending_rows
         if not rows:
             return
-        data = b"".join((_ARRAY.pack(_ARRAY_32, len(rows)), *rows))
+        data = values.pack_array(len(rows), rows)
         rows.clear()
         size_bytes = len(data)
         self._produced_bytes += size_bytes
@@ -335,7 +332,7 @@ class ResultStream:
             tables=values.encode_tables_read(self._tables),
             needs_no_callbacks=self._request.HasField("callbacks") and not self.needs_callbacks,
         )
-        is_first, size_bytes = True, 0
+        is_first, size_bytes, self._columns = True, 0, []
         async for packed in self._chunks():
             if self._request.packs_rows:
                 message.packed_rows = packed

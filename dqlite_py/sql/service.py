@@ -199,7 +199,7 @@ class SqlService:
         command = SqlCommand(
             request, cpu_deadline, sees_rows, self._requested_change_log_bytes(request.statements), user=user
         )
-        command.memory = memory = self.admission.write_result_memory_counter(tenant)
+        command.memory = memory = self.admission.result_memory_counter(tenant)
         named = database, request.idempotency_key
         self._running.setdefault(named, {})[cpu_deadline] = None
         grant = monitor_write_permission(

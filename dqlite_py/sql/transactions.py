@@ -74,7 +74,7 @@ T = TypeVar("T")
 
 TRANSACTION_BEGIN_CALL: Final = "sql.begin"
 TRANSACTION_STEP_CALL: Final = "sql.step"
-MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result; Python needs several times as much
+MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result
 REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
 _CALLBACK_REQUESTS: Final = ("execute_with_callbacks", "function_result")
@@ -566,7 +566,7 @@ def _run_one(
         session,
         is_late=lambda: writer.has_ended or cpu_deadline.is_expired(),
         deadline=cpu_deadline,
-        max_result_bytes=MAX_PACKED_RESULT_BYTES if transaction.packs_rows else MAX_RESULT_BYTES,
+        max_result_bytes=0,
         savepoints=True,
         may_return_rows=transaction.may_read,
         state=transaction.take_connection_state(request),
@@ -582,8 +582,11 @@ def _run_one(
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
         raise whole_request_error(SQLITE_MISUSE, released_errors.UNKNOWN_REQUEST, pb.Reason.UNKNOWN_REQUEST)
+    max_bytes = MAX_PACKED_RESULT_BYTES if transaction.packs_rows else MAX_RESULT_BYTES
     try:
-        result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
+        result, encoded = values.ResultEncoder(max_bytes, packs_rows=transaction.packs_rows).run(
+            statements, request.execute
+        )
     except NeedsCallbacks:
         writer.machine.write_intent.after_statement(writes=False)
         raise
@@ -598,7 +601,7 @@ def _run_one(
     writer.machine.write_intent.after_statement(writes=result.may_have_written)
     if result.may_have_written:
         transaction.record_write(result.written_tables)
-    return values.encode_result(result, packs_rows=transaction.packs_rows)
+    return encoded
 
 
 def _run_batch(

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgpack
-
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
@@ -57,7 +55,7 @@ def run_query_batch(
     """
     cpu_deadline, left_bytes = (CpuDeadline(request.timeout_ms, limit_s, tenant=tenant), MAX_BATCH_RESULT_BYTES)
     cpu_deadline.start()
-    responses = []
+    first = None
     callbacks = request.callbacks if request.HasField("callbacks") else None
     for statement in (request.statement, *request.more):
         single = pb.QueryRequest(
@@ -70,10 +68,13 @@ def run_query_batch(
             )
         if callbacks is not None and not response.needs_no_callbacks:
             return response, False
-        responses.append(response)
         left_bytes -= response.ByteSize()
-    responses[0].more.extend(responses[1:])
-    return responses[0], False
+        if first is None:
+            first = response
+        else:
+            first.more.append(response)  # a separate message would take a kilobyte
+    assert first is not None
+    return first, False
 
 
 def run_buffered_query(
@@ -92,29 +93,23 @@ def run_buffered_query(
         session,
         is_late=deadline.is_expired,
         deadline=deadline,
-        max_result_bytes=max_bytes,
+        max_result_bytes=0,
         state=values.decode_query_connection_state(request, version),
         registered=registered,
     )
-    statement = request.statement
+    encoder = values.ResultEncoder(max_bytes, packs_rows=request.packs_rows)
     try:
-        result = statements.run(statement.sql, values.decode_parameters(statement))
+        response = encoder.query(statements, request)
+        touched = statements.table_access()
+        if touched.uses_other_version_index:
+            return None
+        if (tables := values.encode_tables_read(touched.read_tables)) is not None:
+            encoder.count(statements, tables.ByteSize())
+            response.tables.CopyFrom(tables)
     except NeedsCallbacks:
         return pb.QueryResponse()
     except StatementError as error:
-        return pb.QueryResponse(error=values.encode_error(error), needs_no_callbacks=registered is not None)
-    touched = statements.table_access()
-    if touched.uses_other_version_index:
-        return None
-    rows = result.rows[: request.max_rows or None]
-    response = pb.QueryResponse(
-        columns=values.encode_columns(result.columns),
-        tables=values.encode_tables_read(touched.read_tables),
-        needs_no_callbacks=registered is not None,
-    )
-    if request.packs_rows:
-        response.packed_rows = msgpack.packb(rows)
-    else:
-        for row in rows:
-            values.encode_row_into(response.rows.add(), row)
+        fits = len(error.message) <= max_bytes  # a message can quote a long name or value
+        response = pb.QueryResponse(error=values.encode_error(error if fits else statements.result_too_large_error()))
+    response.needs_no_callbacks = registered is not None
     return response

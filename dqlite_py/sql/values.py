@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
@@ -20,12 +21,18 @@ from dqlite_py.user_sql.statements import (
     Parameters,
     Row,
     StatementError,
+    StatementRunner,
     Value,
 )
 from dqlite_py.user_sql.table_access import TableSet
 
 _VALUES_PER_SLICE: Final = 1000
-ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all other threads
+PACKED_CHUNK_BYTES: Final = 64 << 10
+MAX_COLUMNS_BYTES: Final = 2 << 20  # the names and declared types of one result
+_ITEM_BYTES: Final = 8  # counted for each row and each column, in addition to its contents
+_VALUE_MEMORY_BYTES: Final = 40  # of a ``pb.Value``, even an empty one
+_ARRAY_HEADER: Final = struct.Struct(">BI")
+_SHORT_ARRAY, _ARRAY_32 = 0x90, 0xDD  # MessagePack's tags for up to 15 items, and for any number
 
 
 def decode_parameters(statement: pb.Statement) -> list[Parameters]:
@@ -159,10 +166,10 @@ def encode_row_into(message: pb.Row, row: Row) -> int:
             add().integer = value
         elif type(value) is str:
             add().text = value
-            size_bytes += len(value)
+            size_bytes += len(value) - 4  # its framing is shorter than a number
         elif type(value) is bytes:
             add().blob = value
-            size_bytes += len(value)
+            size_bytes += len(value) - 4
         elif type(value) is float:
             add().real = value
         else:
@@ -170,24 +177,109 @@ def encode_row_into(message: pb.Row, row: Row) -> int:
     return size_bytes
 
 
-def encode_result(result: ExecutionResult, *, packs_rows: bool = False) -> pb.Result:
-    """Encode the result of a statement as a message."""
-    message = pb.Result(
-        rows_affected=result.rows_affected,
-        last_insert_rowid=result.last_insert_rowid,
-        total_changes=result.total_changes,
-    )
+def encode_counters(result: ExecutionResult, message: pb.Result) -> pb.Result:
+    """Encode the change counters of a statement into ``message``, and return it."""
+    message.rows_affected, message.total_changes = result.rows_affected, result.total_changes
+    message.last_insert_rowid = result.last_insert_rowid
     if result.changes != result.rows_affected:
         message.changes = result.changes
-    if result.columns:
-        message.columns.extend(encode_columns(result.columns))
-    if packs_rows:
-        for at in range(0, len(result.rows), ROWS_PER_PACKED_CHUNK):
-            message.packed_rows.append(msgpack.packb(result.rows[at : at + ROWS_PER_PACKED_CHUNK]))
-        return message
-    for row in result.rows:
-        encode_row_into(message.rows.add(), row)
     return message
+
+
+def columns_bytes(runner: StatementRunner, columns: Iterable[tuple[str, str]]) -> int:
+    """Return the size of a result's columns. Raises StatementError if it exceeds MAX_COLUMNS_BYTES."""
+    size_bytes = sum([len(name) + len(declared) + _ITEM_BYTES for name, declared in columns])
+    if size_bytes > MAX_COLUMNS_BYTES:
+        error = runner.result_too_large_error()
+        message = f"the names and types of the result's columns exceed {MAX_COLUMNS_BYTES >> 20} MiB: use shorter ones"
+        raise StatementError(code=error.code, message=message, statement=error.statement, offset=-1)
+    return size_bytes
+
+
+def memory_bytes(response: pb.ExecuteResponse | pb.TransactResponse) -> int:
+    """Return the memory that a response holds, which exceeds its encoded size if its rows are not packed."""
+    value_count = sum([len(result.rows) * len(result.columns) for result in response.results])
+    return response.ByteSize() + _VALUE_MEMORY_BYTES * value_count
+
+
+class ResultEncoder:
+    """Runs the statements of a response that is sent whole, and encodes their results within one size limit.
+
+    Each row is encoded as soon as SQLite has produced it. Columns count like rows. A statement that
+    exceeds the limit fails with SQLITE_TOOBIG before it has ended, so its changes can be rolled back.
+    """
+
+    __slots__ = ("_chunk", "_chunk_rows", "_message", "_packs_rows", "_rows_left", "_runner", "left_bytes")
+
+    def __init__(self, max_bytes: int, *, packs_rows: bool = False) -> None:
+        self.left_bytes = max_bytes
+        self._packs_rows = packs_rows
+
+    def run(self, runner: StatementRunner, statement: pb.Statement) -> tuple[ExecutionResult, pb.Result]:
+        """Run a statement, and return its outcome and its encoded result. Raises like ``StatementRunner.run``."""
+        message = pb.Result()
+        outcome = self._run_into(message, runner, statement, -1)
+        if self._chunk_rows:
+            message.packed_rows.append(self._take_chunk())
+        return outcome, encode_counters(outcome, message)
+
+    def query(self, runner: StatementRunner, request: pb.QueryRequest) -> pb.QueryResponse:
+        """Run a query, and return its columns and rows. Raises like ``StatementRunner.run``."""
+        message = pb.QueryResponse()
+        self._run_into(message, runner, request.statement, request.max_rows or -1)
+        if self._packs_rows:
+            message.packed_rows = self._take_chunk()
+        return message
+
+    def count(self, runner: StatementRunner, size_bytes: int) -> None:
+        """Count another part of the response, such as an error. Raises StatementError if it does not fit."""
+        if size_bytes > self.left_bytes:
+            raise runner.result_too_large_error()
+        self.left_bytes -= size_bytes
+
+    def _run_into(
+        self, message: pb.Result | pb.QueryResponse, runner: StatementRunner, statement: pb.Statement, max_rows: int
+    ) -> ExecutionResult:
+        self._message, self._runner, self._rows_left = message, runner, max_rows
+        self._chunk, self._chunk_rows, left_bytes = bytearray(), 0, self.left_bytes
+        try:
+            return runner.run(statement.sql, decode_parameters(statement), self._add_rows)
+        except StatementError:
+            self.left_bytes = left_bytes  # the result is discarded
+            raise
+
+    def _add_rows(self, columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
+        message, runner = self._message, self._runner
+        if columns and not message.columns:  # all parameter sets of a statement share them
+            self.count(runner, columns_bytes(runner, columns))
+            message.columns.extend(encode_columns(columns))
+        pack = msgpack.Packer().pack if self._packs_rows and columns else msgpack.packb
+        for row in rows:
+            if not self._rows_left:
+                self.count(runner, _ITEM_BYTES)
+                continue
+            self._rows_left -= 1
+            if self._packs_rows:
+                self._add_packed(pack(row))
+            else:
+                self.count(runner, encode_row_into(message.rows.add(), row) + _ITEM_BYTES)
+
+    def _add_packed(self, row: bytes) -> None:
+        self.count(self._runner, len(row) + _ITEM_BYTES)
+        self._chunk += row
+        self._chunk_rows += 1
+        if len(self._chunk) > PACKED_CHUNK_BYTES and isinstance(self._message, pb.Result):
+            self._message.packed_rows.append(self._take_chunk())
+
+    def _take_chunk(self) -> bytes:
+        packed = pack_array(self._chunk_rows, (self._chunk,))
+        self._chunk, self._chunk_rows = bytearray(), 0
+        return packed
+
+
+def pack_array(count: int, parts: Iterable[bytes | bytearray]) -> bytes:
+    """Return the MessagePack array of ``count`` items, whose encodings the ``parts`` contain."""
+    return b"".join((_ARRAY_HEADER.pack(_ARRAY_32, count) if count > 15 else bytes((_SHORT_ARRAY | count,)), *parts))
 
 
 def encode_error(error: StatementError) -> pb.StatementError:
@@ -200,5 +292,5 @@ def encode_error(error: StatementError) -> pb.StatementError:
         offset=error.offset,
         # The wait for the write lock is the only source of this code, which may come from another member.
         reason=pb.Reason.LOCK_TIMEOUT if error.code == SQLITE_BUSY else error.reason,
-        counters=None if error.counters is None else encode_result(error.counters),
+        counters=None if error.counters is None else encode_counters(error.counters, pb.Result()),
     )

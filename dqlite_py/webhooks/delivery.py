@@ -12,6 +12,7 @@ from dqlite_py.errors import DatabaseNotFound, DqliteError, Fatal
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Random
+from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.webhooks.messages import Batch, ChangesUnavailable, JsonEncoder, read_batch, signed_headers
 from dqlite_py.webhooks.sender import DeliveryFailed, HttpSender
@@ -32,12 +33,21 @@ class Delivery:
     a request, and the owner of this object stores it.
     """
 
-    def __init__(self, webhook: Webhook, replica: Replica, clock: Clock, random: Random, encode: JsonEncoder) -> None:
+    def __init__(
+        self,
+        webhook: Webhook,
+        replica: Replica,
+        clock: Clock,
+        random: Random,
+        encode: JsonEncoder,
+        memory: ResultMemory,
+    ) -> None:
         self.webhook = webhook
         self._replica = replica
         self._clock = clock
         self._random = random
         self._encode = encode
+        self._memory = memory  # of the request in flight
         self._sender = HttpSender(webhook.target.url, webhook.target.ca_pem)
         self._retry_until: int | None = None  # the last position of an unacknowledged request
 
@@ -63,14 +73,18 @@ class Delivery:
         # A deposed leader fails here, so it sends at most the one request that is past this point.
         await self._replica.read_barrier()
         seen_index = self._replica.databases.last_write_index(self.webhook.database)
-        if await self._deliver_next():
+        try:
+            is_up_to_date = await self._deliver_next()
+        finally:
+            self._memory.release_all()
+        if is_up_to_date:
             await asyncio.sleep(BATCH_DELAY_S)
             await self._wait_for_write(seen_index)
 
     async def _deliver_next(self) -> bool:
         """Send the next request, if there is one. Return whether nothing else was waiting."""
         read_s = self._clock.wall_s()
-        batch = await self._read()
+        batch = await self._memory.hold(self._read, lambda read: 0 if read is None else len(read.body))
         progress = self.webhook.progress
         if batch is not None:
             progress = progress._replace(pending_since_s=progress.pending_since_s or read_s)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import base64
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.sql.feed import decode_changes
+from dqlite_py.sql.feed import Change, decode_changes
 from dqlite_py.user_sql import change_log
 from dqlite_py.webhooks.table import Webhook
 
@@ -19,7 +20,7 @@ FULL_BATCH_BYTES: Final = 256 << 10  # a request of this size takes no further e
 MAX_EVENT_BYTES: Final = 4 << 20  # of JSON; a larger event only names its tables
 RESET_REMEDY: Final = "Run `dqlite-py webhook reset DATABASE`; the receiver must then read the tables again"
 
-JsonEncoder = Callable[[Any], str]
+JsonEncoder = Callable[[Any], Iterable[bytes]]  # returns parts of bounded size
 
 
 class ChangesUnavailable(DqliteError):
@@ -61,7 +62,7 @@ def read_batch(session: SqlConnection, webhook: Webhook, until: int | None, enco
         raise ChangesUnavailable(reason="the change log no longer has the next changes")
     previous = format_sequence(webhook.epoch, position)
     if not webhook.progress.has_sent_reset:
-        reset = _event(previous, encode({"op": "reset"}).encode(), more=False)
+        reset = _event(previous, b'{"op":"reset"}', more=False)
         return _batch(webhook, None, [reset], position, retained[1], encode)
     events, size_bytes = [], 0
     for chunk in change_log.read_chunks_after(session, position, MAX_READ_BYTES):
@@ -80,17 +81,24 @@ def _encode_changes(data: bytes, encode: JsonEncoder) -> bytes:
     JSON repeats the column names in every row, so a small chunk can become arbitrarily large. Its
     changes are then replaced by one ``reread`` for each table, as the change log does for a huge row.
     """
-    # Encoding a huge row only to measure it would hold the GIL, and take many times the row's size.
-    items, size_bytes = [], len(data) if len(data) > MAX_EVENT_BYTES else 0
-    tables: dict[str, None] = {}
-    for change in decode_changes(data):
-        tables |= dict.fromkeys(change["tables"] if change["op"] == "schema" else [change["table"]])
-        if size_bytes <= MAX_EVENT_BYTES:
-            items.append(encode(change).encode())
-            size_bytes += len(items[-1])
-    if size_bytes > MAX_EVENT_BYTES:
-        items = [encode({"op": "reread", "table": table}).encode() for table in tables]
-    return b",".join(items)
+    items = _encode_within_limit(decode_changes(data), encode) if len(data) <= MAX_EVENT_BYTES else None
+    if items is None:
+        names = (change["tables"] if change["op"] == "schema" else [change["table"]] for change in decode_changes(data))
+        tables = dict.fromkeys(chain.from_iterable(names))
+        items = b",".join([b"".join(encode({"op": "reread", "table": table})) for table in tables])
+    return items
+
+
+def _encode_within_limit(changes: Iterable[Change], encode: JsonEncoder) -> bytes | None:
+    items, size_bytes = bytearray(), 0
+    for change in changes:
+        items += b"," if items else b""
+        for part in encode(change):
+            size_bytes += len(part)
+            if size_bytes > MAX_EVENT_BYTES:
+                return None
+            items += part
+    return bytes(items)
 
 
 def _event(sequence: str, changes: bytes, *, more: bool) -> bytes:
@@ -101,8 +109,8 @@ def _batch(
     webhook: Webhook, previous: str | None, events: list[bytes], last: int, newest: int, encode: JsonEncoder
 ) -> Batch:
     body = b'{"type":"database.changes","data":{"database":%s,"previous":%s,"events":[%s]}}' % (
-        encode(webhook.database).encode(),
-        encode(previous).encode(),
+        b"".join(encode(webhook.database)),
+        b"".join(encode(previous)),
         b",".join(events),
     )
     return Batch(f"msg_{format_sequence(webhook.epoch, last)}_{len(events)}", body, last, last == newest)

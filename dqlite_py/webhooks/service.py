@@ -21,6 +21,7 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Random
 from dqlite_py.sql.access import unpack_caller
+from dqlite_py.sql.admission import SqlAdmission, tenant_of
 from dqlite_py.sql.feed import NothingKept
 from dqlite_py.user_sql.change_log import retained_position_range
 from dqlite_py.webhooks import table
@@ -52,13 +53,20 @@ class WebhookService:
     """
 
     def __init__(
-        self, replica: Replica, auth_cache: AuthCache, clock: Clock, random: Random, encode: JsonEncoder
+        self,
+        replica: Replica,
+        auth_cache: AuthCache,
+        clock: Clock,
+        random: Random,
+        encode: JsonEncoder,
+        admission: SqlAdmission,
     ) -> None:
         self._replica = replica
         self._auth_cache = auth_cache
         self._clock = clock
         self._random = random
         self._encode = encode
+        self._admission = admission
         self._cluster = f"{replica.cluster_id:x}"
         self._running: dict[str, tuple[Delivery, asyncio.Task[None]]] = {}
         self._lock = asyncio.Lock()  # no delivery starts from a row that is being changed
@@ -219,7 +227,8 @@ class WebhookService:
                 self._stop_delivery(name)
         for name, webhook in wanted.items():
             if name not in self._running:
-                delivery = Delivery(webhook, self._replica, self._clock, self._random, self._encode)
+                memory = self._admission.result_memory_counter(tenant_of(None, webhook.database))
+                delivery = Delivery(webhook, self._replica, self._clock, self._random, self._encode, memory)
                 self._running[name] = delivery, tasks.create_task(delivery.run())
 
     def _stop_delivery(self, name: str) -> None:

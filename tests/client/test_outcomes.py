@@ -234,7 +234,7 @@ def test_a_transaction_continues_under_a_leader_of_another_version(
     connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     assert count(connection) == 1
-    monkeypatch.setattr(values, "encode_result", partial(values.encode_result, packs_rows=True))
+    monkeypatch.setattr(values, "ResultEncoder", partial(values.ResultEncoder, packs_rows=True))
     fake.fail_next("Transact.execute")
     connection.execute("INSERT INTO t VALUES (2)")
     assert count(connection) == 2

@@ -100,7 +100,7 @@ MUTANTS: Final = (
     Mutant(
         name="feed-forgets-that-it-resumes-within-a-transaction",
         within="ChangeFeeds.parse_position",
-        old="position.endswith(_MID_TRANSACTION_SUFFIX)",
+        old="bool(match[2])",
         new="False",
         slip="only the number of a position is parsed",
         breaks="a resumed feed delivers the end of its transaction",

@@ -61,7 +61,7 @@ def count_refused(results: list[Any]) -> int:
 
 def assert_nothing_is_held(member: SqlReplica) -> None:
     now, new = member.sql.admission, admission.SqlAdmission()
-    for kind in ("request", "feed", "write_result", "buffered_row", "unspooled_row"):
+    for kind in ("request", "feed", "result", "buffered_row", "unspooled_row"):
         name = f"{kind}_quota"
         assert getattr(now, name).free_capacity == getattr(new, name).free_capacity, name
 
@@ -159,7 +159,7 @@ def test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants(
 
 
 def test_a_write_whose_result_finds_no_memory_has_no_effect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "MAX_WRITE_RESULTS_BYTES", 1 << 20)
+    monkeypatch.setattr(admission, "MAX_RESULTS_BYTES", 1 << 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -200,7 +200,7 @@ def test_requests_that_lose_their_leader_or_client_release_their_shares(tmp_path
         calls += [asyncio.ensure_future(SimTransaction(leader).begin()) for _ in range(3)]
         calls += [asyncio.ensure_future(query(leader, "SELECT 1")) for _ in range(3)]
         await asyncio.sleep(0.1)
-        assert leader.sql.admission.write_result_quota.free_capacity < admission.MAX_WRITE_RESULTS_BYTES
+        assert leader.sql.admission.result_quota.free_capacity < admission.MAX_RESULTS_BYTES
         for call in calls[::2]:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)

@@ -263,11 +263,11 @@ def test_a_request_that_hits_a_bug_fails_without_stopping_the_leader(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
 
-        def fail(_result: Any) -> Any:
+        def fail(*_arguments: Any) -> Any:
             raise defect
 
         with monkeypatch.context() as broken:
-            broken.setattr(machine.values, "encode_result", fail)
+            broken.setattr(machine.values, "encode_counters", fail)
             refused = await execute(leader, "INSERT INTO t VALUES(1, 1)")
         assert refused.error.name == "SQLITE_INTERNAL"
         assert (await execute(leader, "INSERT INTO t VALUES(2, 2)")).version

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tracemalloc
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from itertools import count
@@ -283,6 +284,22 @@ def test_an_oversized_event_names_only_its_tables(
     with_webhook(tmp_path, scene)
     insert = {"op": "insert", "table": "t", "new": {"id": 4, "x": "AP8="}}
     assert receiver.changes[1:] == [{"op": "reread", "table": "t"}, insert]
+
+
+def test_an_event_that_repeats_a_long_name_takes_bounded_memory(tmp_path: Path, receiver: Receiver) -> None:
+    async def scene(cluster: Any) -> None:
+        await run(cluster.members[0], f"ALTER TABLE t RENAME x TO {'x' * 200_000}")
+        await asyncio.sleep(0.5)
+        tracemalloc.start()
+        try:
+            await run(cluster.members[0], "INSERT INTO t(id) VALUES " + ",".join(["(NULL)"] * 1000))
+            await asyncio.sleep(0.5)
+            assert tracemalloc.get_traced_memory()[1] < 4 * messages.MAX_EVENT_BYTES
+        finally:
+            tracemalloc.stop()
+
+    with_webhook(tmp_path, scene)
+    assert receiver.summary() == ["reset", "schema", "reread"]
 
 
 def test_invalid_settings_change_nothing(tmp_path: Path, receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:

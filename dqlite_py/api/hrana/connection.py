@@ -60,11 +60,7 @@ class HranaConnection:
     ) -> None:
         # As in libSQL, foreign keys are on: most clients cannot set a pragma for each of their streams.
         settings = Settings(database=database, foreign_keys=True, timeout_s=TIMEOUT_S)
-        policy = Policy(
-            caches_queries=False,
-            max_buffered_bytes=MAX_BUFFERED_RESULT_BYTES,
-            try_reserve_result=transport.try_reserve_result,
-        )
+        policy = Policy(caches_queries=False, max_buffered_bytes=MAX_BUFFERED_RESULT_BYTES)
         self.session = Session(settings, FailoverClient(settings, lambda _address: transport), policy, keys)
         self.transport = transport
         self.stored_sql: dict[int, Sql] = {}
@@ -108,7 +104,7 @@ class HranaConnection:
         """Run one statement. The caller must close the result."""
         sql = self.resolve(statement.sql)
         _require_statement(sql)
-        self.transport.unsent_results.release_all()  # the earlier results of the request have been written
+        self.transport.unsent_results.release()  # the earlier results of the request have been written
         try:
             if sql.verb in _ENDING_VERBS:
                 return await self._end(sql)
@@ -213,7 +209,9 @@ class HranaConnection:
                 return None
             raise from_driver_error(error, self.session.settings.database) from None
         pairs = zip(texts, responses, strict=True)
-        return [(to_result_set(response, sql.verb), response.last_insert_rowid) for sql, response in pairs]
+        return [
+            (to_result_set(response, sql.verb, is_lazy=True), response.last_insert_rowid) for sql, response in pairs
+        ]
 
     def abandon(self) -> None:
         """Roll back the open transaction and release the stream's memory, without waiting."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-import threading
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -39,10 +39,9 @@ from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.loop.tenants import FairQuota
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.replica.user_databases import DATABASE_NAME_PATTERN
-from dqlite_py.sql.admission import AdmissionTicket, ResultMemory, mark_connection_as_sql_client, tenant_of
+from dqlite_py.sql.admission import AdmissionTicket, mark_connection_as_sql_client, tenant_of
 
 MAX_REQUESTS_BYTES: Final = 64 << 20
-MAX_UNSENT_RESULTS_BYTES: Final = 64 << 20  # large results of write transactions
 REQUEST_OVERHEAD_BYTES: Final = 32 << 10
 DECODED_SIZE_FACTOR: Final = 4
 OFFLOAD_THRESHOLD_BYTES: Final = 16 << 10
@@ -82,7 +81,6 @@ class HranaHandler:
         self._tasks = TaskOwner(partial(dispatcher.failed, "/hrana/"))
         self._streams = StreamRegistry(replica.member_id, partial(HranaTransport, routes, dispatcher, self._tasks))
         self._request_quota = FairQuota(MAX_REQUESTS_BYTES)
-        self._new_result_memory = partial(ResultMemory, FairQuota(MAX_UNSENT_RESULTS_BYTES), threading.Lock())
         self._executor = BoundedExecutor(1, for_tenants=True)
         # The responses to forwarded requests, by a random ID, until their last chunk is fetched.
         self._forwarded: dict[bytes, tuple[asyncio.Queue[list[Any]], asyncio.Task[None]]] = {}
@@ -150,16 +148,19 @@ class HranaHandler:
             with _cancelled_on_half_close(body):
                 if baton is None or not (is_remote and await self._forward(baton.member_id, call, send)):
                     stream = self._streams.acquire(owner, baton)
-                    stream.connection.transport.call = context
-                    with closing(self._new_result_memory(owner)) as stream.connection.transport.unsent_results:
-                        await self._run(stream, body, call.is_cursor, send)
+                    transport = stream.connection.transport
+                    transport.call = replace(context, unsent_results=transport.unsent_results)
+                    await self._run(stream, body, call.is_cursor, send)
 
     async def _run(self, stream: Stream, body: Body, is_cursor: bool, send: SendChunk) -> None:
         """Run a request and send its response. The stream is closed if that is interrupted."""
         released: list[str | None] = []
+        unsent = stream.connection.transport.unsent_results
 
         def release() -> None:
+            nonlocal unsent
             if not released:
+                unsent = unsent.hand_over()  # the stream's next request can begin while this one sends rows
                 released.append(self._streams.release(stream))
 
         def baton_fields() -> str:
@@ -177,6 +178,7 @@ class HranaHandler:
                 release()
                 output.add(f"],{baton_fields()}}}\n")
         finally:
+            unsent.release()
             if not released:
                 self._streams.close(stream)
         await output.flush(is_last=True)

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from dqlite_py.api.hrana.connection import HranaConnection, control_verb
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import Condition, Request, Sql, Statement, Step
-from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
+from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_in_parts, encode_string_in_parts
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.session import exceptions
@@ -48,6 +48,13 @@ class Output:
         """Append to the buffer."""
         self.parts.append(text)
         self._size_chars += len(text)
+
+    async def add_columns(self, columns: Sequence[Sequence[Any]] | None) -> None:
+        """Append the JSON array of a result's columns. Long names and types are sent in parts."""
+        described = [{"name": column[0], "decltype": column[1]} for column in columns or ()]
+        for part in encode_in_parts(described, lambda short: json.dumps(short).encode()) if described else [b"[]"]:
+            self.add(part.decode())
+            await self.pause(0)
 
     async def pause(self, work: int) -> None:
         """Send the buffer if it is full, and let other tasks run after much ``work``, counted in values."""
@@ -171,9 +178,15 @@ async def _execute(connection: HranaConnection, statement: Statement, output: Ou
     )
 
 
-async def _write_rows(executed: _Executed, output: Output, row_format: _RowFormat) -> None:
-    """Write all rows and close the result."""
+async def _write_rows(
+    executed: _Executed, output: Output, row_format: _RowFormat, before: str = "", after: str = ""
+) -> None:
+    """Write all rows and close the result. If ``before`` is given, first write it, the columns, and ``after``."""
     with closing(executed.rows) as result:
+        if before:
+            output.add(before)
+            await output.add_columns(result.description)
+            output.add(after)
         if result.description is None:
             return
         slice_rows, separator = max(1, VALUES_PER_TIME_SLICE // len(result.description)), ""
@@ -238,10 +251,6 @@ def _encode_value(value: Any) -> str:
     return '{"type":"null"}'
 
 
-def _encode_columns(columns: Sequence[Sequence[Any]] | None) -> str:
-    return json.dumps([{"name": column[0], "decltype": column[1]} for column in columns]) if columns else "[]"
-
-
 async def _write_result(executed: _Executed, output: Output, prefix: str) -> None:
     """Write ``prefix`` and a statement's result, or raise HranaError and write nothing.
 
@@ -249,9 +258,8 @@ async def _write_result(executed: _Executed, output: Output, prefix: str) -> Non
     function then raises BodyReadError, which aborts the response.
     """
     mark = output.flush_count, len(output.parts)
-    output.add(f'{prefix}{{"cols":{_encode_columns(executed.rows.description)},"rows":[')
     try:
-        await _write_rows(executed, output, _ARRAY_ROWS)
+        await _write_rows(executed, output, _ARRAY_ROWS, f'{prefix}{{"cols":', ',"rows":[')
     except HranaError as error:
         if output.flush_count != mark[0]:
             raise BodyReadError(500, error.message) from None
@@ -277,6 +285,8 @@ async def run_pipeline(
             elif request.kind == "batch":
                 output.add(f'{opening},"result":')
                 await _write_batch(connection, request.steps, output)
+            elif request.kind == "describe":
+                await _write_description(connection, request, output, f'{opening},"result":')
             else:
                 output.add(opening + await _run_other(connection, request, output, executor))
             output.add("}}")
@@ -300,7 +310,28 @@ async def _write_batch(connection: HranaConnection, steps: Sequence[Step], outpu
         if not outcome:
             output.add(f"{separator}null")
         batch.outcomes.append(outcome)
-    output.add(f'],"step_errors":[{",".join(errors)}]}}')
+    output.add('],"step_errors":[')
+    for number, text in enumerate(errors):
+        output.add(f",{text}" if number else text)
+        await output.pause(1)
+    output.add("]}")
+
+
+async def _write_description(connection: HranaConnection, request: Request, output: Output, prefix: str) -> None:
+    """Write ``prefix`` and the description of a statement, or raise HranaError and write nothing."""
+    sql = connection.resolve(request.sql or request.sql_id)
+    await output.pause(VALUES_PER_TIME_SLICE)
+    columns = await connection.describe(sql)
+    output.add(f'{prefix}{{"cols":')
+    await output.add_columns(columns)
+    analysis = analyze(sql.text)
+    is_read_only = analysis.is_query or (analysis.control is not None and not analysis.control.takes_write_lock)
+    fields = {
+        "params": [{"name": name} for name in sql.parameters],
+        "is_explain": sql.verb == "EXPLAIN",
+        "is_readonly": is_read_only,
+    }
+    output.add(f",{json.dumps(fields)[1:]}")
 
 
 async def _run_other(connection: HranaConnection, request: Request, output: Output, executor: BoundedExecutor) -> str:
@@ -308,18 +339,6 @@ async def _run_other(connection: HranaConnection, request: Request, output: Outp
     match request.kind:
         case "sequence":
             await _run_sequence(connection, connection.resolve(request.sql or request.sql_id).text, output, executor)
-        case "describe":
-            sql = connection.resolve(request.sql or request.sql_id)
-            await output.pause(VALUES_PER_TIME_SLICE)
-            columns = _encode_columns(await connection.describe(sql))
-            analysis = analyze(sql.text)
-            is_read_only = analysis.is_query or (analysis.control is not None and not analysis.control.takes_write_lock)
-            fields = {
-                "params": [{"name": name} for name in sql.parameters],
-                "is_explain": sql.verb == "EXPLAIN",
-                "is_readonly": is_read_only,
-            }
-            return f',"result":{{"cols":{columns},{json.dumps(fields)[1:]}'
         case "store_sql":
             assert request.sql is not None
             connection.store_sql(request.sql_id, request.sql)
@@ -361,9 +380,8 @@ async def run_cursor(
             if (executed := await batch.run_next(output)) is not None:
                 if number == len(steps) - 1:
                     release()
-                columns = _encode_columns(executed.rows.description)
-                output.add(f'{{"type":"step_begin","step":{number},"cols":{columns}}}\n')
-                await _write_rows(executed, output, _CURSOR_ROWS)
+                begin = f'{{"type":"step_begin","step":{number},"cols":'
+                await _write_rows(executed, output, _CURSOR_ROWS, begin, "}\n")
                 # The second spelling is that of Rust's client.
                 output.add(f'{{"type":"step_end",{executed.counters("last_insert_rowid", "last_inserted_rowid")}}}\n')
                 outcome = True

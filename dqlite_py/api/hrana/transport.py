@@ -14,11 +14,10 @@ from google.protobuf.message import Message
 
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import CallContext, Route
-from dqlite_py.api.transport import LARGE_MESSAGE_BYTES, RouteCall, RouteTransport
+from dqlite_py.api.transport import RouteCall, RouteTransport
+from dqlite_py.api.unsent_results import UnsentResults
 from dqlite_py.http.task_owner import TaskOwner
-from dqlite_py.pb.sql_pb2 import Result
 from dqlite_py.session.transport import CallStream, RpcMethod
-from dqlite_py.sql.admission import ResultMemory
 
 MESSAGE_OVERHEAD_BYTES: Final = 512
 
@@ -30,19 +29,13 @@ class HranaTransport(RouteTransport):
     for a replay.
     """
 
-    unsent_results: ResultMemory  # each HTTP request sets and closes its own
-
     def __init__(self, routes: Mapping[str, Route], dispatcher: CallInstrumentation, tasks: TaskOwner) -> None:
         self.call = CallContext()
+        self.unsent_results = UnsentResults()
         self.transaction_bytes = 0
         self._routes = routes
         self._dispatcher = dispatcher
         self._tasks = tasks
-
-    def try_reserve_result(self, result: Result) -> bool:
-        """Charge a large result of a write transaction to ``unsent_results``, before the transaction can commit."""
-        size_bytes = result.ByteSize()
-        return size_bytes <= LARGE_MESSAGE_BYTES or self.unsent_results.try_reserve(size_bytes)
 
     async def _run_unary(self, method: RpcMethod, request: Message, timeout_s: float | None) -> Any:
         call = self.call if timeout_s is None else replace(self.call, time_to_deadline_s=timeout_s)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from itertools import islice
+from typing import Final
 from urllib.parse import parse_qs
-
-import msgpack
 
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.api.sql_http.error_messages import failure_reason
-from dqlite_py.api.sql_http.json_codec import JsonWriter
+from dqlite_py.api.sql_http.json_codec import MAX_WHOLE_BYTES, get_json_writer
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
+from dqlite_py.api.sql_http.response import BufferedResponse, unpack_items
 from dqlite_py.api.web import MAX_PAGE_BODY_BYTES
 from dqlite_py.auth.refusals import AuthOldRevision, InvalidAuthToken, UserEmpty
 from dqlite_py.errors import DqliteError, NotRead
@@ -28,6 +28,7 @@ QUERY_PARAMETERS: Final = ("database", "table", "since")
 NDJSON_CONTENT_TYPE: Final = "application/x-ndjson"
 EVENT_STREAM_CONTENT_TYPE: Final = "text/event-stream"
 RETRYABLE_CODES: Final = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
+CHANGES_PER_PART: Final = 16  # each has up to 4,000 values
 STALE_LOGIN_ERRORS: Final = (AuthOldRevision, InvalidAuthToken, UserEmpty)
 
 
@@ -69,7 +70,7 @@ class ChangeFeedHandler:
             if not feed_writer.has_started and not (feed_writer.is_event_stream and is_retryable):
                 raise
             # A stalled client would not read a final line.
-            if isinstance(refused.__cause__, NotRead):
+            if isinstance(refused.__cause__, NotRead) or feed_writer.is_inside_line:
                 raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text) from refused
             await feed_writer.end(failure_reason(refused), is_retryable=is_retryable)
 
@@ -103,30 +104,46 @@ class _FeedWriter:
 
     def __init__(self, response: WebResponse, *, is_event_stream: bool) -> None:
         self.has_started = False
+        self.is_inside_line = False
         self._response = response
+        self._buffer = BufferedResponse(response)
         self.is_event_stream = is_event_stream
-        self._json = JsonWriter(pretty=False, blob_array=False)
+        self._json = get_json_writer()
 
     async def send(self, changes: pb.ChangesResponse) -> None:
         """Write one message of the change feed: its position, and the row changes if it has any."""
-        line: dict[str, Any] = {"position": changes.position}
-        if changes.packed_changes:
-            line["changes"] = msgpack.unpackb(changes.packed_changes)
-        if changes.more:
-            line["more"] = True
-        await self._write(line, f"id: {changes.position}\n")
+        await self._write(self._encode(changes), f"id: {changes.position}\n")
+
+    def _encode(self, changes: pb.ChangesResponse) -> Iterator[bytes]:
+        yield f'{{"position":"{changes.position}"'.encode()
+        if packed := changes.packed_changes:
+            yield b',"changes":['
+            items, is_large, separator = unpack_items(packed), len(packed) > MAX_WHOLE_BYTES, b""
+            del packed  # a copy, and the client may be slow
+            while part := list(islice(items, CHANGES_PER_PART)):
+                yield separator
+                yield from self._json.encode_in_parts(part, self._items) if is_large else [self._items(part)]
+                separator = b","
+            yield b"]"
+        yield b',"more":true}' if changes.more else b"}"
+
+    def _items(self, changes: object) -> bytes:
+        return self._json.encode_value(changes, 0)[1:-1].encode()
 
     async def end(self, error: str, *, is_retryable: bool) -> None:
         """Write the last line: why the feed ends, and whether the client can resume it."""
         line = {"error": error, "retryable": True} if is_retryable else {"error": error}
-        await self._write(line, "event: end\n")
+        await self._write([self._json.encode_value(line, 0).encode()], "event: end\n")
 
-    async def _write(self, line: dict[str, Any], head: str) -> None:
+    async def _write(self, line: Iterable[bytes], head: str) -> None:
         if not self.has_started:
-            self.has_started = True
+            self.has_started = self._buffer.has_started = True
             kind = EVENT_STREAM_CONTENT_TYPE if self.is_event_stream else NDJSON_CONTENT_TYPE
             headers = [("content-type", f"{kind}; charset=utf-8"), ("cache-control", "no-cache")]
             await self._response.start(200, headers)
-        text = self._json.encode_value(line, 0)
-        text = f"{head}data: {text}\n\n" if self.is_event_stream else f"{text}\n"
-        await self._response.write(text.encode())
+        self.is_inside_line = True
+        self._buffer.buffer(f"{head}data: ".encode() if self.is_event_stream else b"")
+        await self._buffer.write_parts(line)
+        self._buffer.buffer(b"\n\n" if self.is_event_stream else b"\n")
+        self.is_inside_line = False
+        await self._buffer.flush()

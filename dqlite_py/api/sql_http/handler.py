@@ -132,6 +132,8 @@ class SqlHttpHandler:
             refusal = GrpcError(*grpc_status_of(error))
             refusal.__cause__ = error
             await buffered.send_refusal(refusal)
+        finally:
+            buffered.unsent_results.release()
 
     async def _dispatch(self, request: WebRequest, response: BufferedResponse, first_outcome: object = None) -> None:
         """Run a request's endpoint. ``first_outcome`` is that of its first call, if a fast path has made it."""
@@ -143,7 +145,7 @@ class SqlHttpHandler:
         options = UrlOptions.parse(request.query, endpoint.options)
         now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
         started_s = now_s()
-        call = await self._authenticator.make_call_context(request, timeout_s)
+        call = await self._authenticator.make_call_context(request, timeout_s, response.unsent_results)
 
         async def run(path: str, *arguments: Any) -> Any:
             nonlocal call
@@ -159,7 +161,7 @@ class SqlHttpHandler:
                 # A request stream cannot be replayed.
                 if self._routes[path].kind is MethodKind.BIDI:
                     raise
-            call = await self._authenticator.make_call_context(request, call.time_to_deadline_s)
+            call = await self._authenticator.make_call_context(request, call.time_to_deadline_s, call.unsent_results)
             return await self._dispatcher.run(self._routes[path], call, *arguments)
 
         caller = run if first_outcome is None else replay_first_call(first_outcome, run)
@@ -389,7 +391,7 @@ async def _respond_to_read_script(context: _RequestContext, strings: Sequence[pb
     A script is a request that contains transaction control, or several statements in one SQL
     string.
     """
-    steps: list[script_parser.ScriptStep] = await context.executor.run(list, script_parser.split_into_steps(strings))
+    steps = await context.executor.run(script_parser.list_steps, strings)
     run = partial(scripts.run_read_only_script, steps=steps, is_atomic=context.options.is_enabled("transaction"))
     await _respond(context, len(strings), lambda results: run(context.statements(results), results))
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-import secrets
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import chain
@@ -20,7 +19,7 @@ from typing import Any, Final
 import orjson
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_string_in_parts
+from dqlite_py.api.sql_http.long_values import encode_in_parts
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 
@@ -37,12 +36,12 @@ _DATES: Final = frozenset({"date", "datetime", "timestamp"})
 _MAX_UNIX_SECONDS: Final = 10**12
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?")
 _MAX_CACHED_HEAD_CHARS: Final = 1000  # total length of the column names and types
-# A longer text or blob is encoded separately from its row. Pretty output also shows a longer array of
-# bytes on one line, because a line for each byte is slow and blocks other requests.
-MAX_SHORT_VALUE_CHARS: Final = 64
-# Precedes the number of a long value in its placeholder; random, so no text contains it.
-_PLACEHOLDER_MARKER: Final = secrets.token_hex()
-_PLACEHOLDER_PREFIX: Final = f'"{_PLACEHOLDER_MARKER}'.encode()
+MAX_WHOLE_BYTES: Final = 256 << 10  # more is encoded in parts; a query's chunks are half as large
+MAX_COPIED_PARAMETER_BYTES: Final = 16 << 20  # a named value is copied for each statement that uses it
+COPIED_PARAMETERS_MESSAGE: Final = (
+    f"the named parameters exceed {MAX_COPIED_PARAMETER_BYTES >> 20} MiB when each statement gets a copy. "
+    "Nothing was run: split the request"
+)
 _INFINITE: Final = {"Infinity": "9e999", "-Infinity": "-9e999"}
 # The quantifiers are possessive; otherwise backtracking would cost 100 bytes per character of a
 # string.
@@ -70,9 +69,10 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
     if not isinstance(items, list) or not (items or may_be_empty):
         raise _invalid_argument(NO_STATEMENTS_MESSAGE)
     parsed = pb.ExecuteRequest().statements
+    left_bytes = MAX_COPIED_PARAMETER_BYTES
     try:
         for item in items:
-            _fill_statement(parsed.add(), item)
+            left_bytes -= _fill_statement(parsed.add(), item, left_bytes)
     except UnicodeEncodeError:
         raise _invalid_argument("a string contains an unpaired surrogate, which UTF-8 cannot encode") from None
     return parsed
@@ -99,15 +99,16 @@ def parse_sql_body(body: bytes) -> Sequence[pb.Statement]:
     return parsed
 
 
-def _fill_statement(statement: pb.Statement, item: Any) -> None:
+def _fill_statement(statement: pb.Statement, item: Any, max_copied_bytes: int) -> int:
+    """Fill ``statement`` from an item of the request, and return the size of the values that had to be copied."""
     if isinstance(item, str):
         statement.sql = item
-        return
+        return 0
     if not isinstance(item, list) or not item or not isinstance(item[0], str):
         raise _invalid_argument(NO_STATEMENTS_MESSAGE)
     statement.sql = item[0]
     if len(item) == 1:
-        return
+        return 0
     positional: list[Any] = []
     named: dict[str, Any] = {}
     for value in item[1:]:
@@ -115,14 +116,19 @@ def _fill_statement(statement: pb.Statement, item: Any) -> None:
             named.update((name.lstrip(":@$"), pair) for name, pair in value.items())
         else:
             positional.append(value)
+    copied_bytes = 0
     if positional and named:
         positional, named = _merge_parameters(item[0], positional, named), {}
+        copied_bytes = sum([len(value) for value in positional if isinstance(value, str | list)])
+        if copied_bytes > max_copied_bytes:
+            raise _invalid_argument(COPIED_PARAMETERS_MESSAGE)
     parameters = statement.parameters.add()
     for name, value in named.items():
         _set_value(parameters.named[name], value)
     add = parameters.positional.add
     for value in positional:
         _set_value(add(), value)
+    return copied_bytes
 
 
 def _merge_parameters(sql: str, positional: list[Any], named: Mapping[str, Any]) -> list[Any]:
@@ -210,6 +216,7 @@ class JsonWriter:
     def __init__(self, *, pretty: bool, blob_array: bool) -> None:
         self._pretty = pretty
         self._blob_array = blob_array
+        self.is_always_in_parts = pretty and blob_array  # see MAX_SHORT_VALUE_CHARS
         self._encode_blob = _blob_to_array if blob_array else _blob_to_base64
         self._encode = json.JSONEncoder(
             ensure_ascii=False,
@@ -234,48 +241,17 @@ class JsonWriter:
         """Return ``"name": value`` for an object at nesting level ``depth``."""
         return f'{self.line_break(depth + 1)}"{name}"{self.colon}{self.encode_value(value, depth + 1)}'
 
+    def encode_in_parts(self, value: Any, encode: Callable[[Any], bytes] | None = None) -> Iterator[bytes]:
+        """Yield the JSON of a value in parts of bounded size. ``encode`` replaces ``encode_value``."""
+        encode = encode or (lambda short: self.encode_value(short, 0).encode())
+        return encode_in_parts(value, encode, blob_array=self._blob_array)
+
     def encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
         """Return rows as the comma-separated items of a JSON array, without the enclosing brackets.
 
         ``depth`` is the nesting level of the array. Each row is an array of values or, if column
         ``names`` are given, an object with those keys.
         """
-        if self._pretty and self._blob_array:  # see MAX_SHORT_VALUE_CHARS
-            return b"".join(self.encode_rows_in_parts(rows, names, depth))
-        return self._encode_rows(rows, names, depth)
-
-    def encode_rows_in_parts(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> Iterator[bytes]:
-        """Yield the result of ``encode_rows`` in parts, whose size does not depend on that of the values.
-
-        The rows are encoded with a placeholder for each long value, which is then expanded lazily.
-        """
-        long_values: list[str | bytes] = []
-
-        def shorten(value: Any) -> Any:
-            if not isinstance(value, str | bytes) or len(value) <= MAX_SHORT_VALUE_CHARS:
-                return value
-            long_values.append(value)
-            return f"{_PLACEHOLDER_MARKER}{len(long_values) - 1}"
-
-        short_rows = [list(map(shorten, row)) for row in rows]
-        before, *rest = self._encode_rows(short_rows, names, depth).split(_PLACEHOLDER_PREFIX)
-        yield before
-        for part in rest:
-            number, _, after = part.partition(b'"')
-            yield from self._encode_long_value(long_values[int(number)])
-            yield after
-
-    def _encode_long_value(self, value: str | bytes) -> Iterator[bytes]:
-        if self._blob_array and isinstance(value, bytes):
-            for start in range(0, len(value), SLICE_CHARS):
-                yield (b"," if start else b"[") + orjson.dumps(list(value[start : start + SLICE_CHARS]))[1:-1]
-            yield b"]"
-        else:
-            yield b'"'
-            yield from map(str.encode, encode_string_in_parts(value))
-            yield b'"'
-
-    def _encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
         shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
         if self._pretty:
             lines = (self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown)
@@ -285,7 +261,7 @@ class JsonWriter:
             infinite = {float(name): orjson.Fragment(text) for name, text in _INFINITE.items()}
             if not infinite.keys().isdisjoint(chain.from_iterable(rows)):
                 finite = [[infinite.get(value, value) for value in row] for row in rows]
-                return self._encode_rows(finite, names, depth)
+                return self.encode_rows(finite, names, depth)
         return text[1:-1]
 
 
@@ -297,7 +273,7 @@ def get_json_writer(*, pretty: bool = False, blob_array: bool = False) -> JsonWr
 
 class RowsWriter:
     """Encodes the result of one query as JSON, incrementally: call ``encode_rows`` for each batch
-    of rows, then ``encode_end``.
+    of rows, then ``encode_end``. Both return parts of bounded size, which must be consumed in order.
     """
 
     RESULT_DEPTH: Final = 2  # the nesting level of an item of "results"
@@ -314,59 +290,58 @@ class RowsWriter:
         ]
         self._associative = associative
         self._keys = self._names if associative else ()
+        self._head_chars = sum(map(len, (*self._names, *self._types)))
+        self._key_chars = sum(map(len, self._keys))
+        self.column_count = len(described)
         self._has_started = False
 
-    def encode_rows(self, rows: Sequence[Sequence[Any]]) -> bytes:
-        """Return the JSON of the next rows.
+    def whole_bytes(self, row_count: int, size_bytes: int) -> int:
+        """Return the size of rows together with all names that their JSON has, without escapes."""
+        return size_bytes + row_count * self._key_chars + self._head_chars
 
-        The first rows are preceded by the column names and types.
+    def encode_rows(self, rows: Sequence[Sequence[Any]], size_bytes: int) -> Iterable[bytes]:
+        """Return the JSON of the next rows, whose values have at most ``size_bytes``.
+
+        The first rows are preceded by the column names and types. Small rows are a list of one part.
         """
         if not rows:
-            return b""
-        before, rows = self._prepare(rows)
-        return before + self._writer.encode_rows(rows, self._keys, self.RESULT_DEPTH + 1)
-
-    def encode_rows_in_parts(self, rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
-        """Yield the result of ``encode_rows`` in parts of bounded size. ``rows`` must not be empty."""
-        before, rows = self._prepare(rows)
-        yield before
-        yield from self._writer.encode_rows_in_parts(rows, self._keys, self.RESULT_DEPTH + 1)
-
-    def _prepare(self, rows: Sequence[Sequence[Any]]) -> tuple[bytes, Sequence[Sequence[Any]]]:
-        """Return the JSON that precedes the next rows, and the rows with booleans and dates converted."""
+            return []
         if self._converters:
             rows = [self._convert(row) for row in rows]
-        before = b"," if self._has_started else f"{self._head(rows[0])}[".encode()
+        writer, depth = self._writer, self.RESULT_DEPTH + 1
+        before = [b","] if self._has_started else self._head(rows[0], "[")
         self._has_started = True
-        return before, rows
+        if self.whole_bytes(len(rows), size_bytes) <= MAX_WHOLE_BYTES and not writer.is_always_in_parts:
+            return [b"".join((*before, writer.encode_rows(rows, self._keys, depth)))]
+        parts = writer.encode_in_parts((rows, self._keys), lambda short: writer.encode_rows(short[0], short[1], depth))
+        return chain(before, parts)
 
-    def encode_end(self, extra_fields: Mapping[str, Any]) -> bytes:
+    def encode_end(self, extra_fields: Mapping[str, Any]) -> Iterable[bytes]:
         """Return the JSON that closes the result, with extra fields such as "time" and "error"."""
         writer, depth = self._writer, self.RESULT_DEPTH
-        if self._has_started:
-            text = writer.line_break(depth + 1) + "]"
-        elif self._associative:
-            text = self._head(()) + "[]"
-        else:
-            text = self._head(()).rpartition(",")[0]  # an empty result has no "values"
         fields = "".join("," + writer.encode_field(name, value, depth) for name, value in extra_fields.items())
-        return f"{text}{fields}{writer.line_break(depth)}}}".encode()
+        end = f"{fields}{writer.line_break(depth)}}}"
+        if self._has_started:
+            return [f"{writer.line_break(depth + 1)}]{end}".encode()]
+        return chain(self._head((), "[]" if self._associative else ""), [end.encode()])
 
     def encode_whole_result(self, rows: Sequence[Sequence[Any]]) -> bytes:
-        """Return the JSON of a complete result without extra fields. The encoder can then be used again."""
+        """Return the JSON of a small result without extra fields. The encoder can then be used again."""
         try:
-            return self.encode_rows(rows) + self.encode_end({})
+            return b"".join((*self.encode_rows(rows, 0), *self.encode_end({})))
         finally:
             self._has_started = False
 
-    def _head(self, first: Sequence[Any]) -> str:
-        types = self._types
+    def _head(self, first: Sequence[Any], opening: str) -> Iterable[bytes]:
+        writer, types, associative = self._writer, self._types, self._associative
         if first:
             types = [declared or _TYPES.get(type(value), "") for declared, value in zip(types, first, strict=True)]
         # Cached, because queries repeat and encoding the head costs as much as a few rows.
-        is_cached = sum(map(len, (*self._names, *types))) <= _MAX_CACHED_HEAD_CHARS
-        head = _cached_head if is_cached else _head
-        return head(self._writer, tuple(self._names), tuple(types), self._associative)
+        if self._head_chars <= _MAX_CACHED_HEAD_CHARS:
+            return [_cached_head(writer, tuple(self._names), tuple(types), associative, opening)]
+        return writer.encode_in_parts(
+            (self._names, types), lambda short: _head(writer, short[0], short[1], associative, opening)
+        )
 
     def _convert(self, row: Sequence[Any]) -> list[Any]:
         converted = list(row)
@@ -375,15 +350,19 @@ class RowsWriter:
         return converted
 
 
-def _head(writer: JsonWriter, names: tuple[str, ...], types: tuple[str, ...], associative: bool) -> str:
-    """Return the JSON that precedes a result's rows: the column names and types."""
+def _head(writer: JsonWriter, names: Sequence[str], types: Sequence[str], associative: bool, opening: str) -> bytes:
+    """Return the JSON of a result's column names and types.
+
+    The field with the rows follows if ``opening``, the start of its value, is not empty.
+    """
     depth = RowsWriter.RESULT_DEPTH
-    line = writer.line_break(depth + 1)
     if associative:
-        head = "{" + writer.encode_field("types", dict(zip(names, types, strict=True)), depth)
-        return f'{head},{line}"rows"{writer.colon}'
-    head = "{" + writer.encode_field("columns", names, depth)
-    return f'{head},{writer.encode_field("types", types, depth)},{line}"values"{writer.colon}'
+        head, field = writer.encode_field("types", dict(zip(names, types, strict=True)), depth), "rows"
+    else:
+        head = f"{writer.encode_field('columns', names, depth)},{writer.encode_field('types', types, depth)}"
+        field = "values"
+    rows = f',{writer.line_break(depth + 1)}"{field}"{writer.colon}{opening}' if opening else ""
+    return f"{{{head}{rows}".encode()
 
 
 _cached_head: Final = lru_cache(maxsize=256)(_head)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, cast
+
+import msgpack
 
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.api.sql_http.error_messages import not_run_message, outcome_unknown_message, refusal_message
 from dqlite_py.api.sql_http.json_codec import RowsWriter, get_json_writer
 from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.unsent_results import UnsentResults
 from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.errors import OutcomeUnknown
@@ -24,9 +29,8 @@ JSON_UTF8_CONTENT_TYPE: Final = f"{JSON_CONTENT_TYPE}; charset=utf-8"
 JSON_HEADERS: Final = [("content-type", JSON_UTF8_CONTENT_TYPE)]
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a shorter response is sent in one write
 RESULTS_PER_TIME_SLICE: Final = 1000  # then the writer yields to the event loop
-ROWS_PER_TIME_SLICE: Final = 1000
-LARGE_ROWS_BYTES: Final = 256 << 10  # larger rows are encoded in parts; a query's chunks are half as large
-VALUES_PER_TIME_SLICE: Final = 2000  # of such rows
+VALUES_PER_TIME_SLICE: Final = 4000
+_UNPACK_BYTES: Final = 16 << 10  # a longer array is decoded as its items are needed
 BASIC_AUTH_CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
 MISSING_PARAMETERS_MESSAGE: Final = (
     'the statement has parameters but no values: put the statement and its values in one array, as in [["SELECT ?", 1]]'
@@ -40,6 +44,7 @@ class BufferedResponse:
 
     def __init__(self, response: WebResponse) -> None:
         self.has_started = False  # the status line has been sent
+        self.unsent_results = UnsentResults()  # the request's handler must release them
         self._response = response
         self._parts: list[bytes] = []
         self._buffered_bytes = 0
@@ -59,6 +64,13 @@ class BufferedResponse:
         """Append data to the buffer, and flush if the buffer is full."""
         if self.buffer(data):
             await self.flush()
+
+    async def write_parts(self, parts: Iterable[bytes]) -> None:
+        """Write parts as they are produced, and let other tasks run after each flush."""
+        for part in parts:
+            if self.buffer(part):
+                await self.flush()
+                await asyncio.sleep(0)
 
     async def flush(self) -> None:
         """Send the data buffered so far, starting the response with status 200 if necessary."""
@@ -124,6 +136,7 @@ class ResultsWriter:
         self.writes_in_flight = 0  # results that depend on the write in flight
         self.has_written = False
         self.has_error = False  # SQLite has rejected a statement
+        self.unsent_results = response.unsent_results
         self._is_inside_row = False  # the response may end in the middle of a row
         self._response = response
         self._options = options
@@ -157,45 +170,21 @@ class ResultsWriter:
             del described["error_v2" if self._options.error_format == "v1" else "error"]
         await self.add_result({**described, **(fields or {})})
 
-    async def add_rows(
-        self, columns: Iterable[pb.Column], rows: Sequence[Any], size_bytes: int, fields: Mapping[str, Any]
-    ) -> None:
-        """Add a result whose rows are all in memory. ``size_bytes`` is their size in the gRPC response."""
-        if size_bytes <= LARGE_ROWS_BYTES and len(rows) <= ROWS_PER_TIME_SLICE:
-            writer = self._new_rows_writer(columns)
-            text = self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields)
-            await self._response.write(text)
-        else:
-            writer = await self.begin_rows(columns)
-            await self.write_rows(writer, rows, size_bytes)
-            await self.end_rows(writer, fields)
-
-    async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Start a result whose rows are streamed, and return the encoder for ``write_rows`` and ``end_rows``."""
-        await self._response.write(self._begin_result().encode())
-        return self._new_rows_writer(columns)
-
-    def _new_rows_writer(self, columns: Iterable[pb.Column]) -> RowsWriter:
+    def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
+        """Start a result with rows, and return the encoder for ``write_rows`` and ``end_rows``."""
+        self._response.buffer(self._begin_result().encode())
         return RowsWriter(self._writer, columns, associative=self._options.is_enabled("associative"))
 
-    async def write_rows(self, writer: RowsWriter, rows: Sequence[Any], size_bytes: int) -> None:
+    async def write_rows(self, writer: RowsWriter, rows: Iterator[Sequence[Any]], size_bytes: int) -> None:
         """Write the next rows in time slices. ``size_bytes`` is their size in the gRPC response."""
-        is_large = size_bytes > LARGE_ROWS_BYTES
-        slice_rows = max(1, VALUES_PER_TIME_SLICE // len(rows[0])) if is_large and rows else ROWS_PER_TIME_SLICE
-        for start in range(0, len(rows), slice_rows):
-            if is_large:
-                await self._write_parts(writer.encode_rows_in_parts(rows[start : start + slice_rows]))
-            else:
-                await self._response.write(writer.encode_rows(rows[start : start + slice_rows]))
-            await asyncio.sleep(0)
-
-    async def _write_parts(self, parts: Iterable[bytes]) -> None:
-        self._is_inside_row = True
-        for part in parts:
-            if self._response.buffer(part):
-                await self._response.flush()
+        slice_rows = max(1, VALUES_PER_TIME_SLICE // max(1, writer.column_count))
+        while part := list(islice(rows, slice_rows)):
+            encoded = writer.encode_rows(part, size_bytes)
+            self._is_inside_row = not isinstance(encoded, list)
+            await self._response.write_parts(encoded)
+            self._is_inside_row = False
+            if len(part) == slice_rows:
                 await asyncio.sleep(0)
-        self._is_inside_row = False
 
     async def end_rows(self, writer: RowsWriter, fields: Mapping[str, Any]) -> None:
         """Close a streamed result, adding ``fields``.
@@ -205,7 +194,7 @@ class ResultsWriter:
         """
         if self._is_inside_row:
             raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, "the query was interrupted while a large row was sent")
-        await self._response.write(writer.encode_end(fields))
+        await self._response.write_parts(writer.encode_end(fields))
 
     def timing_fields(self, started_s: float) -> dict[str, float]:
         """Return ``{"time": seconds since started_s}`` if the URL has the option `timings`, and
@@ -261,6 +250,15 @@ class ResultsWriter:
 
     def _head(self) -> str:
         return f'{{{self._writer.line_break(1)}"results"{self._writer.colon}['
+
+
+def unpack_items(packed: bytes) -> Iterator[Any]:
+    """Iterate over a MessagePack array. Many items are decoded lazily, because objects take many times the memory."""
+    if len(packed) > _UNPACK_BYTES:
+        unpacker = msgpack.Unpacker(io.BytesIO(packed), read_size=_UNPACK_BYTES, use_list=False)
+        if len(packed) // max(1, unpacker.read_array_header()) < _UNPACK_BYTES:  # it would copy large items
+            return cast("Iterator[Any]", unpacker)
+    return iter(msgpack.unpackb(packed, use_list=False) if packed else ())  # tuples take half the time
 
 
 def sqlite_error_fields(error: pb.StatementError) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
+from dqlite_py.api.sql_http.json_codec import COPIED_PARAMETERS_MESSAGE, MAX_COPIED_PARAMETER_BYTES
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import STORED_PRAGMAS
 from dqlite_py.sqltext import CONTROL_VERBS, TransactionControl, analyze
@@ -28,6 +30,11 @@ class ScriptStep(NamedTuple):
     parameters: Sequence[pb.Parameters] = ()
     control: TransactionControl | None = None
     error: pb.StatementError | None = None  # if set, the step fails with it instead of running
+
+    @property
+    def parameter_bytes(self) -> int:
+        """The size of the parameters. Each step of a string has its own copy of the named ones."""
+        return sum([run.ByteSize() for run in self.parameters])
 
     def to_statement(self) -> pb.Statement:
         """Return this statement and its parameters as a protobuf Statement message."""
@@ -85,6 +92,17 @@ def split_into_steps(strings: Iterable[pb.Statement]) -> Iterator[ScriptStep]:
                 named = {name: given.named[name] for name in analyze(sql).parameter_keys if name in given.named}
                 parameters = [pb.Parameters(named=named)]
             yield _step(sql, parameters, is_last=number == len(parts))
+
+
+def list_steps(strings: Sequence[pb.Statement]) -> list[ScriptStep]:
+    """Return all steps of a request. Raises GrpcError if the copies of its parameters are too large."""
+    steps, left_bytes = [], MAX_COPIED_PARAMETER_BYTES + sum([string.ByteSize() for string in strings])
+    for step in split_into_steps(strings):
+        left_bytes -= step.parameter_bytes
+        if left_bytes < 0:
+            raise GrpcError(Code.INVALID_ARGUMENT, COPIED_PARAMETERS_MESSAGE)
+        steps.append(step)
+    return steps
 
 
 def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> ScriptStep:

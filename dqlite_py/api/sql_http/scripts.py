@@ -35,23 +35,19 @@ from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import SessionState
 from dqlite_py.session.states import State
-from dqlite_py.user_sql.statements import SQLITE_ABORT, SQLITE_TOOBIG
+from dqlite_py.user_sql.statements import SQLITE_ABORT
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
 _Outcome = pb.QueryResponse | pb.Result | pb.StatementError
 
 MAX_BATCH_STEPS: Final = 1000
 MAX_BATCH_CHARACTERS: Final = 256 << 10
-MAX_BUFFERED_RESULT_BYTES: Final = 32 << 20  # per transaction
 LEFT_OPEN_MESSAGE: Final = (
     "the transaction was still open at the end of the request and was rolled back: send BEGIN and "
     "COMMIT in one request, or put `transaction` in its URL"
 )
 ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
 URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
-RESULTS_TOO_LARGE_MESSAGE: Final = (
-    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: select fewer rows"
-)
 LATE_PRAGMA_MESSAGE: Final = (
     "this query may depend on a pragma that the read-only script has changed: move that pragma to the start"
 )
@@ -102,7 +98,7 @@ class StepQueue:
         batch, characters = [], 0
         for step in islice(self._source, MAX_BATCH_STEPS):
             batch.append(step)
-            characters += len(step.sql)
+            characters += len(step.sql) + step.parameter_bytes
             if characters > MAX_BATCH_CHARACTERS:
                 break
         return batch
@@ -147,7 +143,6 @@ class HttpScriptRunner:
         self._connection = self._statements.connection
         self._steps = StepQueue(source, executor)
         self._buffered: list[_BufferedResult] = []
-        self._buffered_bytes = 0
         self._batch_steps = MAX_BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
         self._started_s = time.perf_counter()  # when the latest call started
@@ -297,11 +292,14 @@ class HttpScriptRunner:
             self._buffer_result(outcome)
             return None
         results: list[pb.Result] = []
+        held_bytes, buffered_count = self._results.unsent_results.held_bytes, len(self._buffered)
         error = await connection.run_batch(statements, results)
         # The steps after an error are sent again, so batches shrink where errors are frequent.
         self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if len(results) == len(statements) else 1
         for result in results:
             self._buffer_result(result)
+        if error is None and len(self._buffered) == buffered_count:  # one result would retain its whole response
+            self._results.unsent_results.release(held_bytes)
         return error
 
     # --- results that are buffered until their transaction ends -----------------------------------
@@ -319,9 +317,6 @@ class HttpScriptRunner:
                 result.rows_affected = self._string_changes  # of "BEGIN; INSERT ...; COMMIT"
                 result.last_insert_rowid = self._connection.state.state.last_insert_rowid
             self._string_changes = 0
-            self._buffered_bytes += result.ByteSize()
-            if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
-                raise _Aborted(script_parser.statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG))
             self._buffered.append(_BufferedResult(result, self._timing()))
         self._steps.parsed.popleft()
 
@@ -341,7 +336,7 @@ class HttpScriptRunner:
 
     async def _flush_buffered(self) -> None:
         buffered, self._buffered = self._buffered, []
-        self._buffered_bytes = self._string_changes = 0
+        self._string_changes = 0
         for outcome, timing in buffered:
             await self._statements.add_outcome(outcome, timing)
 

@@ -11,7 +11,7 @@ import msgpack
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.api.sql_http import script_parser
-from dqlite_py.api.sql_http.json_codec import RowsWriter, get_json_writer, parse_statements
+from dqlite_py.api.sql_http.json_codec import MAX_WHOLE_BYTES, RowsWriter, get_json_writer, parse_statements
 from dqlite_py.api.sql_http.options import FAST_PATH_OPTIONS, QUERY_OPTIONS, UrlOptions
 from dqlite_py.api.sql_http.response import JSON_HEADERS
 from dqlite_py.http.grpc.service import GrpcError
@@ -22,7 +22,7 @@ from dqlite_py.sqltext import analyze
 SERVED: Final = object()
 _OPTIONS: Final = FAST_PATH_OPTIONS - {"blob_array", "create", "foreign_keys"} | {"q"}
 _MAX_BODY_BYTES: Final = 1 << 10  # below any limit on the size of requests
-_MAX_RESULT_BYTES: Final = 4 << 10  # of the encoded response; its JSON is always sent in one write
+_MAX_RESULT_BYTES: Final = 4 << 10  # of the encoded response
 _NO_METADATA: Final[dict[str, str | bytes]] = {}
 
 
@@ -66,9 +66,12 @@ async def serve_single_read(
     # There are no packed rows after an error, or if the query needs a stream.
     if not (packed := result.packed_rows) or result.ByteSize() > _MAX_RESULT_BYTES:
         return result
-    result.packed_rows, result.version = b"", 0
+    version, result.packed_rows, result.version = result.version, b"", 0
     rows = msgpack.unpackb(packed, use_list=False)
     writer = _rows_writer(result.SerializeToString(), "associative" in options.enabled)
+    if writer.whole_bytes(len(rows), len(packed)) > MAX_WHOLE_BYTES:
+        result.packed_rows, result.version = packed, version
+        return result
     text = b'{"results":[%b]}\n' % writer.encode_whole_result(rows)
     await response.start(200, JSON_HEADERS, body_bytes=len(text))
     await response.write(text)

@@ -9,21 +9,20 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-import msgpack
-
 from dqlite_py import sqltext
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.sql_http.connection import RequestConnection
 from dqlite_py.api.sql_http.error_messages import LOCKED_MESSAGE, failure_reason
 from dqlite_py.api.sql_http.json_codec import RowsWriter
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
+from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter, unpack_items
 from dqlite_py.api.transport import InProcessRpcCaller
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import exceptions
+from dqlite_py.session.values import decode_row
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
@@ -281,14 +280,13 @@ class HttpStatementRunner:
 
     async def _add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
         """Add the result of a statement that ran on the leader to the response."""
-        if result.packed_rows:
-            writer = await self._results.begin_rows(result.columns)
+        if result.columns or result.packed_rows:
+            writer = self._results.begin_rows(result.columns)
             for packed in result.packed_rows:
-                await self._results.write_rows(writer, _unpack_rows(packed), len(packed))
+                await self._results.write_rows(writer, unpack_items(packed), len(packed))
+            if result.rows:
+                await self._results.write_rows(writer, map(decode_row, result.rows), result.ByteSize())
             await self._results.end_rows(writer, timing)
-        elif result.columns:  # the statement has RETURNING
-            rows = [[_value(value) for value in row.values] for row in result.rows]
-            await self._results.add_rows(result.columns, rows, result.ByteSize(), timing)
         else:
             fields: dict[str, Any] = {}
             if result.last_insert_rowid:
@@ -407,9 +405,10 @@ class HttpStatementRunner:
         )
 
     async def _add_rows(self, response: pb.QueryResponse, started_s: float) -> None:
-        packed = response.packed_rows
-        rows = _unpack_rows(packed) if packed else ()
-        await self._results.add_rows(response.columns, rows, len(packed), self._results.timing_fields(started_s))
+        timing, packed = self._results.timing_fields(started_s), response.packed_rows
+        writer = self._results.begin_rows(response.columns)
+        await self._results.write_rows(writer, unpack_items(packed), len(packed))
+        await self._results.end_rows(writer, timing)
 
     # --- databases --------------------------------------------------------------------------
     async def _call_creating_database(self, path: str, request: Any) -> Any:
@@ -503,9 +502,9 @@ class _RowStream:
                 self.error = chunk.error
                 return
             self._results.observe_version(chunk.version)
-            self._writer = await self._results.begin_rows(chunk.columns)
+            self._writer = self._results.begin_rows(chunk.columns)
         if packed := chunk.packed_rows:
-            rows, size_bytes = _unpack_rows(packed), len(packed)
+            rows, size_bytes = unpack_items(packed), len(packed)
             del packed  # a copy, and the client may be slow
             await self._results.write_rows(self._writer, rows, size_bytes)
         if chunk.HasField("error"):
@@ -516,14 +515,3 @@ class _RowStream:
         assert self._writer is not None
         broken = {"error": self.stream_error} if self.stream_error else {}
         await self._results.end_rows(self._writer, broken | fields)
-
-
-def _unpack_rows(rows: bytes) -> tuple[tuple[Any, ...], ...]:
-    # Tuples take half the time.
-    decoded: tuple[tuple[Any, ...], ...] = msgpack.unpackb(rows, use_list=False)
-    return decoded
-
-
-def _value(value: pb.Value) -> Any:
-    kind = value.WhichOneof("kind")
-    return None if kind is None else getattr(value, kind)

@@ -77,6 +77,7 @@ class CallContext:
     caller: Any = None  # the identity that the application has authenticated
     accepts_lazy_message: bool = False  # a handler may return or send a ``LazilyEncodedMessage``
     is_restricted: bool = False  # the authenticated caller is not an administrator
+    unsent_results: Any = None  # the application's account for the responses that a caller in this process retains
 
 
 FastPathHandler = Callable[[bytes, CallContext], bytes | Awaitable[Any] | None]

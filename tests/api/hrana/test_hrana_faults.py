@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from dqlite_py.api.hrana import connection, handler, streams
+from dqlite_py.api.hrana import connection, streams
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
@@ -195,8 +195,8 @@ def test_large_rows_are_sent_in_parts_and_count_against_the_quota_until_then(tmp
     run_hrana_scenario(tmp_path, scene, size=1)
 
 
-def test_a_write_is_rolled_back_if_unread_results_leave_no_memory_for_its_own(tmp_path, monkeypatch):
-    monkeypatch.setattr(handler, "MAX_UNSENT_RESULTS_BYTES", 1000)
+def test_a_write_waits_and_a_transaction_is_rolled_back_if_unread_results_leave_no_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(admission, "MAX_RESULTS_BYTES", 1000)
     large = f"{INSERT} RETURNING zeroblob(2200000)"
 
     async def scene(cluster):
@@ -205,11 +205,14 @@ def test_a_write_is_rolled_back_if_unread_results_leave_no_memory_for_its_own(tm
         unread = request("/hrana/app/v3/pipeline", json.dumps({"requests": [execute(large), CLOSE]}).encode())
         serving = asyncio.ensure_future(cluster.leader.hrana(unread, SlowResponse(is_reading)))
         await asyncio.sleep(1)
-        outcomes = await stream.run_each(large, "BEGIN", INSERT, large, "COMMIT", COUNT)
+        outcomes = await stream.run_each("BEGIN", INSERT, large, "COMMIT", "ROLLBACK", INSERT, COUNT)
+        assert outcomes == [[], [], LOST, LOST, [], [], [(2,)]]
+        waiting = asyncio.ensure_future(stream.run(large))
+        await asyncio.sleep(5)
+        assert not waiting.done()
         is_reading.set()
         await serving
-        assert outcomes == [LOST, [], [], LOST, LOST, [(1,)]]
-        assert await stream.run(large) == [(bytes(2_200_000),)]
+        assert await waiting == [(bytes(2_200_000),)]
 
     run_hrana_scenario(tmp_path, scene, size=1)
 

@@ -15,6 +15,7 @@ from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.sql_http.handler import SqlHttpHandler
 from dqlite_py.http.web import BodyReadError
+from dqlite_py.sql import admission
 from tests.api.hrana.simulated import run_hrana_scenario
 from tests.kit.clients.web_client import RecordedResponse, call_handler, request
 
@@ -71,5 +72,31 @@ def test_a_timeout_inside_a_large_value_aborts_the_response(tmp_path: Path) -> N
         with pytest.raises(BodyReadError, match="large row"):
             await sql_handler(cluster.leader, tmp_path)(query, response)
         assert response.body.endswith(rb"\u0000")
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
+@pytest.mark.parametrize(
+    ("path", "statements"),
+    [("/db/query?transaction", ["SELECT 1", SELECT]), ("/db/execute?", ["DELETE FROM t WHERE 0", INSERT])],
+)
+def test_requests_wait_while_unsent_results_use_up_the_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, statements: list[str]
+) -> None:
+    monkeypatch.setattr(admission, "MAX_RESULTS_BYTES", 1000)
+
+    async def scene(cluster: Any) -> None:
+        handler, responses = sql_handler(cluster.leader, tmp_path), [_SlowResponse() for _ in range(3)]
+        await call_handler(handler, request("/db/execute?database=app", b"CREATE TABLE t (a)"))
+        serving = []
+        for response in responses:
+            large = request(f"{path}&database=app", json.dumps(statements).encode())
+            serving.append(asyncio.ensure_future(handler(large, response)))
+            await asyncio.sleep(1)
+        small = await call_handler(handler, request("/db/request?database=app", b"INSERT INTO t VALUES (2); SELECT 3"))
+        assert small.json()["results"][1]["values"] == [[3]]
+        assert [bool(response.pieces) for response in responses] == [True, False, False]
+        await asyncio.gather(*serving)
+        assert all(response.json()["results"][1]["values"][0][0] == "\0" * SIZE_BYTES for response in responses)
 
     run_hrana_scenario(tmp_path, scene, size=1)

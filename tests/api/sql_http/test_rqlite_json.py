@@ -16,13 +16,16 @@ from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 
+LARGE_BYTES = 1 << 20
 COLUMNS = [pb.Column(name="id", declared_type="INTEGER"), pb.Column(name="x")]
 
 
 def written(rows: list[Any], columns: list[pb.Column], *, pretty: bool = False, **how: bool) -> tuple[Any, str]:
     writer = JsonWriter(pretty=pretty, blob_array=how.get("blob_array", False))
     result = RowsWriter(writer, columns, associative=how.get("associative", False))
-    text = b"".join(result.encode_rows([row]) for row in rows) + result.encode_end({"time": 0.5})
+    text = b"".join(
+        [*(part for row in rows for part in result.encode_rows([row], 0)), *result.encode_end({"time": 0.5})]
+    )
     return json.loads(text), text.decode()
 
 
@@ -124,7 +127,7 @@ def test_pretty_is_the_same_in_more_lines(rows: list[Any], associative: bool) ->
 def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
     blobs = [bytes(range(256)) * times for times in (1, 64, 65, 500)]
     result = RowsWriter(JsonWriter(pretty=pretty, blob_array=True), COLUMNS, associative=False)
-    chunks = [*result.encode_rows_in_parts([[1, blob] for blob in blobs]), result.encode_end({})]
+    chunks = [*result.encode_rows([[1, blob] for blob in blobs], LARGE_BYTES), *result.encode_end({})]
     assert max(map(len, chunks)) <= 4 * SLICE_CHARS
     text = b"".join(chunks)
     found = json.loads(text)["values"]
@@ -139,11 +142,11 @@ def test_encoding_in_parts_does_not_change_the_output(pretty: bool, blob_array: 
     text = "".join(map(chr, range(256))) + "Infinity null \u2028\U0001f600"
     rows = [[text * 200, bytes(range(256)) * 200, text, 1], [1e999, b"a" * 64, b"b" * 65, None], ["", b"", "", 0]]
     # An associative row loses the first of two columns with one name.
-    columns = [*(pb.Column(name=name) for name in "aba"), pb.Column(name="c", declared_type="BOOLEAN")]
+    columns = [*(pb.Column(name=name) for name in (text, "b", text)), pb.Column(name="c", declared_type="BOOLEAN")]
     writer = JsonWriter(pretty=pretty, blob_array=blob_array)
     whole, in_parts = (RowsWriter(writer, columns, associative=associative) for _ in range(2))
     for _ in range(2):
-        assert b"".join(in_parts.encode_rows_in_parts(rows)) == whole.encode_rows(rows)
+        assert b"".join(in_parts.encode_rows(rows, LARGE_BYTES)) == b"".join(whole.encode_rows(rows, 0))
 
 
 def test_no_number_is_lost() -> None:

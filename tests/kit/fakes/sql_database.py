@@ -97,7 +97,7 @@ class FakeDatabase:
         statements = StatementRunner(
             self._session,
             is_late=bool,
-            max_result_bytes=MAX_RESULT_BYTES,
+            max_result_bytes=0,
             savepoints=True,
             state=values.decode_connection_state(request.connection) if request.HasField("connection") else None,
         )
@@ -105,8 +105,7 @@ class FakeDatabase:
             blob = request.write_blob
             statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
             return sql_pb2.Result(rows_affected=1)
-        statement = request.execute
-        return values.encode_result(statements.run(statement.sql, values.decode_parameters(statement)))
+        return values.ResultEncoder(MAX_RESULT_BYTES).run(statements, request.execute)[1]
 
     def end(self) -> None:
         """Raise StatementError if a deferred foreign key constraint is violated."""

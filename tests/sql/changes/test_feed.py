@@ -7,11 +7,12 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import OutcomeUnknown, ServerStopped
-from dqlite_py.sql import feed
+from dqlite_py.sql import admission, feed
 from dqlite_py.sql.feed import FeedReader
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
@@ -36,7 +37,7 @@ async def open_reader(member: SimReplica, since: str = "") -> FeedReader:
     follower = member.sql.feeds.open_reader(NAME, (), since)
     if not since:
         (start,) = await follower.read(None)
-        assert not start.changes
+        assert not start.packed_changes
     return follower
 
 
@@ -44,7 +45,7 @@ async def next_rows(follower: FeedReader) -> list[Any]:
     """Wait for the next inserted rows, and return their values."""
     while not (events := await follower.read(None)):
         await follower.wait_for_change(60.0)
-    return [change["new"]["a"] for event in events for change in event.changes or ()]
+    return [change["new"]["a"] for event in events for change in msgpack.unpackb(event.packed_changes)]
 
 
 def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> None:
@@ -99,5 +100,50 @@ def test_a_member_that_stops_ends_its_feeds(tmp_path: Path) -> None:
         member.sql.feeds.stop()
         with pytest.raises(ServerStopped):
             await waiting
+
+    play_feed(tmp_path, scene)
+
+
+def test_a_feed_resumes_at_every_part_of_a_transaction_whose_events_are_larger_than_its_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "MAX_EVENTS_BYTES", 100_000)
+    rows = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 9000) SELECT i FROM n"
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, f"ALTER TABLE t ADD {'n' * 100}")
+        positions, received = [(await open_reader(leader)).heartbeat().position], []
+        await execute(leader, f"INSERT INTO t(a) {rows}")
+        await execute(leader, "INSERT INTO t(a) VALUES (9001)")
+        while len(received) < 9001:
+            for event in await (await open_reader(leader, positions[-1])).read(None):
+                assert len(event.packed_changes) < 101_000
+                received += [change["new"]["a"] for change in msgpack.unpackb(event.packed_changes)]
+                assert event.more == (len(received) < 9000)
+                positions.append(event.position)
+        assert received == list(range(1, 9002))
+        assert positions == sorted(set(positions))
+
+    play_feed(tmp_path, scene)
+
+
+def test_a_feed_waits_while_unsent_changes_use_up_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_RESULTS_BYTES", 1000)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, "ALTER TABLE t ADD b")
+        stalled, waiting = await open_reader(leader), await open_reader(leader)
+        await execute(leader, "INSERT INTO t VALUES (1, zeroblob(100000))")
+        assert await next_rows(stalled) == [1]
+        reading = asyncio.ensure_future(next_rows(waiting))
+        await asyncio.sleep(5)
+        assert not reading.done()
+        stalled.close()
+        assert await reading == [1]
+        waiting.close()
+        assert isinstance(leader, SqlReplica)
+        assert leader.sql.admission.result_quota.free_capacity == 1000
 
     play_feed(tmp_path, scene)
