@@ -353,8 +353,11 @@ class StatementRunner:
                 for row in rows:
                     self._account_row(row)
                     result.rows.append(row)
-            else:
+            elif result.columns or len(runs) <= 1:
                 consume(result.columns, self._within_row_limit(rows))
+            else:  # a call for each parameter set would double the time of a bulk write
+                for _ in rows:
+                    pass
             if self._execution is not None and self._execution.stop_reason is not None:
                 # Under the lowered length limit, printf() of older SQLites returns NULL silently.
                 raise apsw.InterruptError("interrupted")
