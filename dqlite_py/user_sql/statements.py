@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -349,15 +350,7 @@ class StatementRunner:
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
                 self._authorizer_calls = authorizer.call_count
-            if consume is None:
-                for row in rows:
-                    self._account_row(row)
-                    result.rows.append(row)
-            elif result.columns or len(runs) <= 1:
-                consume(result.columns, self._within_row_limit(rows))
-            else:  # a call for each parameter set would double the time of a bulk write
-                for _ in rows:
-                    pass
+            self._take_rows(rows, consume, result, is_bulk=len(runs) > 1)
             if self._execution is not None and self._execution.stop_reason is not None:
                 # Under the lowered length limit, printf() of older SQLites returns NULL silently.
                 raise apsw.InterruptError("interrupted")
@@ -373,6 +366,18 @@ class StatementRunner:
                 self._release_savepoint()  # SQLite counts the rows that virtual tables flush here
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
+
+    def _take_rows(
+        self, rows: Iterable[Row], consume: RowConsumer | None, result: ExecutionResult, *, is_bulk: bool
+    ) -> None:
+        if consume is None:
+            for row in rows:
+                self._account_row(row)
+                result.rows.append(row)
+        elif result.columns or not is_bulk:
+            consume(result.columns, self._within_row_limit(rows))
+        else:  # a call for each parameter set would double the time of a bulk write
+            deque(rows, maxlen=0)
 
     def _describe(self, sql: str, parameters: Parameters, consume: RowConsumer | None, result: ExecutionResult) -> None:
         """Compile the statement for its result columns, without running it."""
