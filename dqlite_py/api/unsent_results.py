@@ -33,13 +33,14 @@ class UnsentResults:
     """One client's account, which the SQL handlers find in ``CallContext.unsent_results``. Event loop only.
 
     The owner must send or discard the results of each call before it makes the next one. Only those of
-    a transaction accumulate, until ``release`` is called. The owner must call it at the end, too.
+    a transaction accumulate, until ``release`` is called. The owner must ``close`` the account.
     """
 
-    __slots__ = ("_memory",)
+    __slots__ = ("_is_closed", "_memory")
 
     def __init__(self) -> None:
         self._memory: ResultMemory | None = None  # small results never need one
+        self._is_closed = False
 
     @property
     def held_bytes(self) -> int:
@@ -51,6 +52,12 @@ class UnsentResults:
         if self._memory is not None:
             self._memory.release(self._memory.held_bytes - kept_bytes)
 
+    def close(self) -> None:
+        """Release all memory, and charge nothing more, even for a call that is still running."""
+        self._is_closed = True
+        if self._memory is not None:
+            self._memory.close()
+
     def hand_over(self) -> UnsentResults:
         """Move the charged results to a new account, and return it."""
         successor = UnsentResults()
@@ -59,6 +66,8 @@ class UnsentResults:
 
     def _counter(self, admission: SqlAdmission, tenant: Tenant) -> ResultMemory:
         self._memory = self._memory or admission.result_memory_counter(tenant)
+        if self._is_closed:
+            self._memory.close()
         return self._memory
 
     def read(

@@ -154,7 +154,11 @@ class FailoverClient:
 
         async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
             stream = await transport.open_server_stream(method, request, metadata)
-            response = await stream.receive()
+            try:
+                response = await stream.receive()
+            except BaseException:
+                stream.cancel()
+                raise
             if response is None and if_empty is not None:
                 raise CallFailed(*if_empty)
             return stream, response

@@ -217,6 +217,7 @@ class HranaConnection:
         """Roll back the open transaction and release the stream's memory, without waiting."""
         self.session.abandon()
         self._memory.close()
+        self.transport.unsent_results.close()
 
 
 def control_verb(sql: Sql | int, stored: Mapping[int, Sql]) -> str:

@@ -178,7 +178,7 @@ class HranaHandler:
                 release()
                 output.add(f"],{baton_fields()}}}\n")
         finally:
-            unsent.release()
+            unsent.close()
             if not released:
                 self._streams.close(stream)
         await output.flush(is_last=True)

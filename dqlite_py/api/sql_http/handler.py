@@ -133,7 +133,7 @@ class SqlHttpHandler:
             refusal.__cause__ = error
             await buffered.send_refusal(refusal)
         finally:
-            buffered.unsent_results.release()
+            buffered.unsent_results.close()
 
     async def _dispatch(self, request: WebRequest, response: BufferedResponse, first_outcome: object = None) -> None:
         """Run a request's endpoint. ``first_outcome`` is that of its first call, if a fast path has made it."""

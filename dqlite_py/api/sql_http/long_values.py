@@ -19,7 +19,7 @@ SLICE_CHARS: Final = 48 << 10  # of texts and blobs encoded at once; a multiple 
 # line, because a line for each byte is slow and blocks other requests.
 MAX_SHORT_VALUE_CHARS: Final = 64
 # Precedes the number of a long value in its placeholder; random, so no text contains it.
-_PLACEHOLDER_MARKER: Final = secrets.token_hex()
+_PLACEHOLDER_MARKER: Final = secrets.token_hex(32)
 _PLACEHOLDER_PREFIX: Final = f'"{_PLACEHOLDER_MARKER}'.encode()
 
 

@@ -217,6 +217,23 @@ def test_a_write_waits_and_a_transaction_is_rolled_back_if_unread_results_leave_
     run_hrana_scenario(tmp_path, scene, size=1)
 
 
+def test_a_request_that_is_cancelled_at_any_moment_releases_its_memory(tmp_path):
+    body = json.dumps({"requests": [execute(f"SELECT 1 AS {'n' * 100_000}"), CLOSE]}).encode()
+
+    async def scene(cluster):
+        quotas = cluster.leader.served.feeds.admission
+        await SimStream(cluster.leader).run(CREATE)
+        for delay_s in (0.0002 * step for step in range(40)):
+            unread = SlowResponse(asyncio.Event())
+            serving = asyncio.ensure_future(cluster.leader.hrana(request("/hrana/app/v3/pipeline", body), unread))
+            await asyncio.sleep(delay_s)
+            serving.cancel()
+            await asyncio.sleep(1)
+            assert quotas.result_quota.free_capacity == admission.MAX_RESULTS_BYTES
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+
+
 def test_a_waiting_request_keeps_no_lock_after_its_client_has_moved_on(tmp_path):
     async def scene(cluster):
         holder, waiting, writer = (SimStream(cluster.leader) for _ in range(3))
