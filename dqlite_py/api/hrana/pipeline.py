@@ -60,6 +60,7 @@ class Output:
         """Send the buffer if it is full, and let other tasks run after much ``work``, counted in values."""
         if self._size_chars > FLUSH_THRESHOLD_CHARS:
             await self.flush(is_last=False)
+            work = VALUES_PER_TIME_SLICE
         self._work += work
         if self._work >= VALUES_PER_TIME_SLICE:
             self._work = 0

@@ -44,7 +44,7 @@ class BufferedResponse:
 
     def __init__(self, response: WebResponse) -> None:
         self.has_started = False  # the status line has been sent
-        self.unsent_results = UnsentResults()  # the request's handler must release them
+        self.unsent_results = UnsentResults()  # the request's handler must close them
         self._response = response
         self._parts: list[bytes] = []
         self._buffered_bytes = 0
@@ -66,18 +66,18 @@ class BufferedResponse:
             await self.flush()
 
     async def write_parts(self, parts: Iterable[bytes]) -> None:
-        """Write parts as they are produced, and let other tasks run after each flush."""
+        """Write parts as they are produced."""
         for part in parts:
             if self.buffer(part):
                 await self.flush()
-                await asyncio.sleep(0)
 
     async def flush(self) -> None:
-        """Send the data buffered so far, starting the response with status 200 if necessary."""
+        """Send the buffer, starting the response with status 200 if necessary, and let other tasks run."""
         if not self.has_started:
             self.has_started = True
             await self._response.start(200, [("content-type", self._content_type)])
         await self._write_buffered()
+        await asyncio.sleep(0)  # a write never waits if the client is fast, or has just disconnected
 
     async def send_whole_json_body(self, body: bytes) -> None:
         """Send ``body`` as the complete JSON response. Nothing may have been sent before."""
@@ -159,7 +159,7 @@ class ResultsWriter:
         text = self._begin_result() + self._writer.encode_value(fields, RowsWriter.RESULT_DEPTH)
         if self._response.buffer(text.encode()):
             await self._response.flush()
-        if self._count % RESULTS_PER_TIME_SLICE == 0:
+        elif self._count % RESULTS_PER_TIME_SLICE == 0:
             await asyncio.sleep(0)
 
     async def add_error(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:

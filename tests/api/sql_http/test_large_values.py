@@ -60,6 +60,22 @@ def test_large_values_are_sent_in_parts_by_every_endpoint(tmp_path: Path, option
     run_hrana_scenario(tmp_path, scene, size=1)
 
 
+def test_other_tasks_run_between_long_error_messages(tmp_path: Path) -> None:
+    ticks: list[int] = []
+
+    class FastResponse(RecordedResponse):
+        async def write(self, data: bytes) -> None:
+            await super().write(data)
+            asyncio.get_running_loop().call_soon(lambda: ticks.append(len(self.pieces)))
+
+    async def scene(cluster: Any) -> None:
+        body = json.dumps(["SELECT json_extract('1', hex(zeroblob(30000)))"] * 10).encode()
+        await sql_handler(cluster.leader, tmp_path)(request("/db/query?database=app&transaction", body), FastResponse())
+
+    run_hrana_scenario(tmp_path, scene, size=1)
+    assert ticks[:5] == [1, 2, 3, 4, 5]
+
+
 class _SlowResponse(RecordedResponse):
     async def write(self, data: bytes) -> None:
         await super().write(data)
