@@ -62,6 +62,7 @@ INTERRUPT_CALL: Final = "sql.interrupt"
 READ_CALL: Final = "sql.read"
 _MAX_FORWARDED_RESULT_BYTES: Final = 16 << 20  # for a query that another member has forwarded
 _INTERRUPT_S: Final = 1.0
+_CATCH_UP_S: Final = 2.0  # before a query with weak consistency reports that its database does not exist
 
 
 class SqlService:
@@ -402,6 +403,14 @@ class SqlService:
             await self._freshness.wait_linearizable()
         elif request.consistency == pb.BOUNDED:
             await self._freshness.wait_bounded_staleness(request.max_staleness_ms / 1000)
+        if request.consistency != pb.LINEARIZABLE and self._is_missing(request.database):
+            # Another client may just have created it. Without a leader, this member's own view stands.
+            with suppress(TimeoutError, errors.NoLeader, errors.OutcomeUnknown):
+                async with asyncio.timeout(_CATCH_UP_S):
+                    await self._freshness.wait_linearizable()
+
+    def _is_missing(self, name: str) -> bool:
+        return name != KEYSPACE_DATABASE and self._replica.databases.last_write_index(name) < 0
 
     async def _query(self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream) -> None:
         await self._wait_for_consistency(request)

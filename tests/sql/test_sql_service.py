@@ -25,6 +25,7 @@ from tests.kit.simulation.scenarios import (
     outcome_of,
     put_many,
     run_scenario,
+    slow_down,
 )
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, query, run_query_request, statement
 
@@ -40,6 +41,29 @@ def play_sql(directory: Path, scene: Any, **options: Any) -> None:
         await scene(cluster)
 
     run_scenario(directory, with_table, kind=SqlCluster, **options)
+
+
+@pytest.mark.parametrize("consistency", [pb.LOCAL, pb.BOUNDED])
+def test_a_weak_read_finds_a_database_that_was_just_created_through_another_member(
+    tmp_path: Path, consistency: pb.Consistency
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        follower = others_than(cluster, leader)[0]
+        request = pb.QueryRequest(
+            database="new", statement=statement("SELECT 1"), consistency=consistency, max_staleness_ms=60_000
+        )
+        await query(follower, COUNT)  # this makes the follower count as fresh
+        slow_down(follower, "", 0.05)
+        await leader.replica.databases.create("new")
+        assert follower.replica.databases.last_write_index("new") == -1
+        assert (await run_query_request(follower, request))[0] == [1]
+        isolate(cluster, follower)
+        request.database = "missing"
+        with pytest.raises(DatabaseNotFound):
+            await run_query_request(follower, request)
+
+    play_sql(tmp_path, scene)
 
 
 def test_a_request_is_atomic(tmp_path: Path) -> None:
