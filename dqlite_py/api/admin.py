@@ -7,19 +7,22 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
-from dqlite_py.errors import NoLeader, ReadInterrupted
+from dqlite_py.errors import NoLeader, ReadInterrupted, ReadOvertaken
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
+from dqlite_py.sql.integrity_check import supervised_problems
 from dqlite_py.system.tls.expiry import CertificateValidity
+from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
@@ -122,7 +125,11 @@ class AdminHandlers:
         """Check the integrity of this member's database files, after a checkpoint if requested."""
         if request.checkpoint:
             await self.replica.checkpoint()
-        databases = await self.replica.check_databases()
+        must_end = self.replica.do_writes_wait_for_checkpoint  # the check holds up the checkpoints
+        try:
+            databases = await self.replica.check_databases(partial(supervised_problems, must_end))
+        except (ReadInterrupted, StatementError) as error:
+            raise ReadOvertaken from error
         versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id
         # SQLite versions format numbers as text differently, so an index on such text can look
         # damaged to another version. Index problems count only with the leader's version.

@@ -26,6 +26,7 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import Extensions, Mismatch
+from dqlite_py.user_sql.integrity import database_problems
 
 T = TypeVar("T")
 
@@ -379,17 +380,23 @@ class Replica:
         """
         await self._components.checkpointer.checkpoint_all()
 
-    async def check_databases(self) -> list[IntegrityReport]:
+    def do_writes_wait_for_checkpoint(self) -> bool:
+        """Return whether the WALs are full although the disk is not. Thread-safe."""
+        return not (self._components.databases.wal_capacity.is_set() or self._components.checkpointer.lacks_space)
+
+    async def check_databases(
+        self, find_problems: Callable[[SqlConnection], list[str]] = database_problems
+    ) -> list[IntegrityReport]:
         """Run SQLite's integrity check on every database, and compute the SHA-256 of its file.
 
-        The digest covers the database file as the last checkpoint left it.
+        The digest covers the database file as the last checkpoint left it. No checkpoint runs meanwhile.
         """
         components = self._components
         reports = []
         await self.wait_ready()  # SQL cannot run before that
         async with components.checkpointer.exclusive():
             for hosted in list(components.databases.hosted):  # creates and drops change the list
-                problems = await hosted.check_integrity()
+                problems = await hosted.check_integrity(find_problems)
                 digest, size_bytes = await hosted.file_digest()
                 name = hosted.record.name
                 pages = size_bytes // hosted.record.page_size

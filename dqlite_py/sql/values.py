@@ -290,7 +290,8 @@ def encode_error(error: StatementError) -> pb.StatementError:
         message=error.message,
         statement=error.statement,
         offset=error.offset,
-        # The wait for the write lock is the only source of this code, which may come from another member.
+        # This code may come from another member without a reason. It always means that nothing ran, and that
+        # waiting helps: for the write lock, or for the end of abandoned statements.
         reason=pb.Reason.LOCK_TIMEOUT if error.code == SQLITE_BUSY else error.reason,
         counters=None if error.counters is None else encode_counters(error.counters, pb.Result()),
     )

@@ -219,6 +219,33 @@ def test_large_transactions_commit_while_an_abandoned_query_holds_its_lock(membe
     require_intact(member, [("kept",)])
 
 
+def test_an_abandoned_query_beside_a_long_write_does_not_block_another_database() -> None:
+    endless = "INSERT INTO t WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
+    options = Options(extra=("--sql-query-timeout=200ms",))
+    with ThreadPoolExecutor(1) as threads, Cluster(Dqlite(), 1, options=options) as cluster:
+        prepare(cluster.start())
+        member = cluster.members[0]
+        query(member, call())
+        post(member, "/db/execute?database=app", ["INSERT INTO t VALUES (1)"])
+        writing = threads.submit(post, member, "/db/execute?database=app", [endless])
+        churn(member, "other", 90)
+        assert not writing.done()
+
+
+def test_an_integrity_check_of_an_endless_column_holds_up_neither_writes_nor_sigterm(member: ServerProcess) -> None:
+    column = call().replace("random()", "length(a)")
+    assert "error" not in post(member, "/db/execute?database=app", [f"ALTER TABLE t ADD COLUMN g TEXT AS ({column})"])
+    with ThreadPoolExecutor(1) as threads:
+        checking = threads.submit(lambda: b"".join(member.client.download("/dqlite.v1.Admin/Check", b"", 120)))
+        for _ in range(200):
+            member.client.put(b"key", bytes(1 << 20))
+            if checking.done():
+                break
+        assert "timed out" in str(checking.exception())
+    assert abandoned_threads(member) == 1
+    assert member.terminate(15) == 0
+
+
 def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
     with Cluster(Dqlite(), 1) as cluster, closing(connect(cluster.start().members[0])) as connection:
         assert connection.execute(f"SELECT {call(8000)}").fetchall() == [(0,)]

@@ -208,7 +208,7 @@ class Checkpointer:
         """
         async with self.exclusive():
             index, complete = self._last_index, True
-            self._repeat_primary_if_due(done)
+            self._repeat_if_due(done)
             for hosted in list(self._databases.hosted):
                 if hosted in done or not (hosted.needs_checkpoint or hosted.machine.has_derived_state):
                     await hosted.close_idle_connections()
@@ -245,18 +245,21 @@ class Checkpointer:
                     shortages.append(error)
             return complete
 
-    def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
-        """Checkpoint etcd's database again in the current round, if its WAL has grown enough.
+    def _repeat_if_due(self, done: list[HostedDatabase]) -> None:
+        """Checkpoint a database again in the current round, if its writes could otherwise have to wait.
 
         A round checkpoints every database once, and slow readers of one database can prolong it.
         ``done`` lists the databases that the round has finished. This method removes etcd's
-        database from that list.
+        database from that list if its WAL has grown enough, and the others if the WALs are full.
         """
-        primary = self._databases.primary
-        if primary is not None and primary in done:
-            unsaved_bytes = primary.db.wal_bytes - primary.db.checkpointed_wal_bytes
-            if unsaved_bytes >= self._limits.wal_soft_limit_bytes:
-                done.remove(primary)
+        are_wals_full = not self._databases.wal_capacity.is_set()
+        for hosted in [one for one in self._databases.hosted if one in done]:
+            unsaved_bytes = hosted.db.wal_bytes - hosted.db.checkpointed_wal_bytes
+            if hosted is not self._databases.primary:
+                if are_wals_full and unsaved_bytes and not self.lacks_space:
+                    done.remove(hosted)
+            elif unsaved_bytes >= self._limits.wal_soft_limit_bytes:
+                done.remove(hosted)
                 self._primary_repeats += 1
 
     async def checkpoint_until_complete(

@@ -46,7 +46,6 @@ from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
-from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")
@@ -694,10 +693,10 @@ class HostedDatabase:
         freeing.result()
         return not (database.checkpointed_wal_bytes and database.active_reads)
 
-    async def check_integrity(self) -> list[str]:
-        """Run SQLite's integrity check and return the problems that it reports."""
+    async def check_integrity(self, find_problems: Callable[[SqlConnection], list[str]]) -> list[str]:
+        """Run an integrity check on a reader thread, and return the problems that it reports."""
         await self.open_connections()
-        return await self._read_scheduler.run(lambda _stop: self.db.read(database_problems))
+        return await self._read_scheduler.run(lambda stop: self.db.read(find_problems, stop=stop))
 
     async def check_pages(self, first: int, count: int) -> int:
         """Verify the checksums of ``count`` pages from ``first``; return how many were checked.
