@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-
-import apsw
+from typing import Any
 
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.user_sql.integrity import database_problems
 
 
-def supervised_problems(must_end: Callable[[], bool], connection: apsw.Connection) -> list[str]:
+def supervised_problems(must_end: Callable[[], bool], connection: Any) -> list[str]:
     """(on a reader thread) Return the integrity problems of a database.
 
     The check has no time limit. The watchdog ends it when ``must_end`` returns True or its read is cancelled.

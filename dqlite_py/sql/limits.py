@@ -67,7 +67,7 @@ class CpuDeadline:
 
     __slots__ = (
         "_abandon_at_s", "_clock_id", "_ends_s", "_has_ended", "_is_read_cancelled", "_limit_s", "_patience_s",
-        "is_abandoned", "stopped", "tenant", "thread",
+        "abandoned_number", "stopped", "tenant", "thread",
     )  # fmt: skip
 
     def __init__(
@@ -87,7 +87,7 @@ class CpuDeadline:
         self._is_read_cancelled: Callable[[], bool] = bool
         self._abandon_at_s = math.inf
         self.stopped = False  # any thread may set it to cancel the statements
-        self.is_abandoned = False  # one of the statements did not end when it had to
+        self.abandoned_number: int | None = None  # the position of a statement that did not end when it had to
 
     def for_trial(self, trial_s: float) -> CpuDeadline:
         """Return a new deadline like this one, whose statements are interrupted after ``trial_s`` already.

@@ -252,8 +252,8 @@ class SqlMachine:
 
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
-        if cpu_deadline.is_abandoned:  # its batch runs again without it
-            raise abandoned_statement_error()
+        if cpu_deadline.abandoned_number is not None:  # its batch runs again without it
+            raise abandoned_statement_error(cpu_deadline.abandoned_number)
         if cpu_deadline.stopped:  # interrupted, cancelled or revoked while queued
             raise whole_request_error(SQLITE_INTERRUPT, released_errors.INTERRUPTED, pb.Reason.INTERRUPTED_BY_CLIENT)
         cpu_deadline.start_lazily()

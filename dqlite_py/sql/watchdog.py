@@ -122,9 +122,9 @@ def _abandon_if_stuck(execution: SupervisedStatement) -> None:
 
     def take_over() -> NoReturn:
         log.warning("abandoned an SQL statement that cannot be interrupted", extra={"tenant": deadline.tenant})
-        deadline.is_abandoned = True
+        deadline.abandoned_number = execution.number
         execution.detach()
-        raise abandoned_statement_error()
+        raise abandoned_statement_error(execution.number)
 
     if deadline.is_stuck(needs_memory=execution.stop_reason is StopReason.MEMORY):
         may_overlap = execution.detach_connection is not None

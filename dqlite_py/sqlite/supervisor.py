@@ -65,11 +65,11 @@ class SupervisedStatement:
 
     __slots__ = (
         "_connection", "_is_active", "_is_detached", "_is_stopping", "deadline", "detach_connection", "is_abandoned",
-        "sql", "start_bytes", "stop_reason",
+        "number", "sql", "start_bytes", "stop_reason",
     )  # fmt: skip
 
-    def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str) -> None:
-        self._connection, self.sql = connection, sql
+    def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str, number: int) -> None:
+        self._connection, self.sql, self.number = connection, sql, number
         self._is_active, self._is_stopping = True, False
         self.is_abandoned = self._is_detached = False
         self.detach_connection = DETACH_ON_ABANDONMENT.get()
@@ -168,10 +168,10 @@ class StatementSupervisor:
         return bool(self._preempting)
 
     def start(
-        self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str = ""
+        self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str = "", number: int = 0
     ) -> SupervisedStatement:
-        """Register a statement that is about to be compiled. The caller calls ``finish``."""
-        execution = SupervisedStatement(connection, deadline, sql)
+        """Register a statement, with its position in its request, before it is compiled. Then call ``finish``."""
+        execution = SupervisedStatement(connection, deadline, sql, number)
         if not self.running:
             # Small statements must work even if schemas and caches have filled the budget.
             budget_bytes = self.budget_bytes

@@ -124,13 +124,13 @@ class StatementAbandoned(StatementError):
     """A statement did not end when it had to. Its transaction is rolled back, but its thread keeps running."""
 
 
-def abandoned_statement_error() -> StatementAbandoned:
-    """Return the error for the request of a statement that the watchdog has abandoned."""
+def abandoned_statement_error(number: int) -> StatementAbandoned:
+    """Return the error for a request whose statement at position ``number`` the watchdog has abandoned."""
     message = (
         "interrupted: the statement took too long, in a function call or an expression that SQLite cannot stop. "
         "Use smaller arguments"
     )
-    return StatementAbandoned(code=SQLITE_INTERRUPT, message=message, statement=0, offset=-1)
+    return StatementAbandoned(code=SQLITE_INTERRUPT, message=message, statement=number, offset=-1)
 
 
 def request_error(code: int, message: str) -> StatementError:
@@ -267,7 +267,7 @@ class StatementRunner:
             self._admit(sql)
             if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
                 runs = self._by_position(sql, runs)
-            execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline, sql)
+            execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline, sql, self._number)
             try:
                 self._execute(cursor, sql, runs, consume, result, counts=counts)
             finally:

@@ -246,6 +246,13 @@ def test_an_integrity_check_of_an_endless_column_holds_up_neither_writes_nor_sig
     assert member.terminate(15) == 0
 
 
+def test_only_the_abandoned_statement_of_a_request_fails(member: ServerProcess) -> None:
+    body = ["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)", f"INSERT INTO t VALUES ({call()})"]
+    results = json.loads(post(member, "/db/execute?database=app", body))["results"]
+    assert ["error" in result for result in results] == [False, False, True]
+    require_intact(member, [("kept",), (1,), (2,)])
+
+
 def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
     with Cluster(Dqlite(), 1) as cluster, closing(connect(cluster.start().members[0])) as connection:
         assert connection.execute(f"SELECT {call(8000)}").fetchall() == [(0,)]
