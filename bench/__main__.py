@@ -42,7 +42,8 @@ from bench import (
     sql_peers,
     transfers,
 )
-from bench.calls import REPETITIONS, call_report
+from bench.call_budget import find_rises, load_budget, record_budget
+from bench.calls import REPETITIONS, call_report, traced_cluster
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
 from bench.kubernetes_cluster import Objects
@@ -416,8 +417,24 @@ def run_profile(arguments: argparse.Namespace) -> int:
 
 
 def run_calls(arguments: argparse.Namespace) -> int:
-    print(call_report(arguments.way, arguments.repetitions))
+    if arguments.check:
+        return check_call_budget(arguments.way)
+    if arguments.record:
+        with traced_cluster() as site:
+            record_budget(site, arguments.repetitions)
+    else:
+        print(call_report(arguments.way, arguments.repetitions))
     return 0
+
+
+def check_call_budget(only: str) -> int:
+    """Compare all kinds of request, or ``only`` one, with their committed counts, and return the exit code."""
+    budget = load_budget()
+    with traced_cluster() as site:
+        checked = [find_rises(site, way, budget) for way in site.ways() if only in {"", way.name}]
+    rises = [rise for found in checked for rise in found]
+    print("\n".join(rises) or f"{len(checked)} kinds of request are within their committed counts")
+    return 1 if rises or not checked else 0
 
 
 def add_product_arguments(subparser: argparse.ArgumentParser, default: str) -> None:
@@ -575,8 +592,13 @@ def build_parser() -> argparse.ArgumentParser:
     add_profile_arguments(commands.add_parser("profile", help="sample the leader under load (needs py-spy)"))
     subparser = commands.add_parser("calls", help="count the calls between a request and its response")
     subparser.set_defaults(command=run_calls)
-    subparser.add_argument("--way", default="", help="print each call of one request path, such as put")
+    subparser.add_argument("--way", default="", help="list or check the calls of one request path, such as put")
     subparser.add_argument("--repetitions", type=int, default=REPETITIONS)
+    budget = subparser.add_mutually_exclusive_group()
+    budget.add_argument(
+        "--check", action="store_true", help="fail if a count is 5 %% above call_budget.csv"
+    )
+    budget.add_argument("--record", action="store_true", help="write the counts of all paths to call_budget.csv")
     return top
 
 

@@ -1,9 +1,8 @@
-"""``python -m bench calls``: the number of Python function calls that each kind of request needs.
+"""``python -m bench calls``: the Python calls, SQLite statements and thread handoffs of each kind of request.
 
-Three members run in this process, and a profile hook records every call of a product function
-between a request and its response. The repetition with the fewest calls is reported, to exclude
-timers and heartbeats as far as possible. A jump is a call from one file into another. ``--way put``
-prints the calls of one request, indented by depth.
+Three members run in this process, and a profile hook records every call of a product function that a
+request causes. The table shows the median repetition, which excludes timers and heartbeats. A jump is a
+call from one file into another. ``--way put`` prints the calls of one request, indented by depth.
 """
 
 from __future__ import annotations
@@ -14,22 +13,35 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, count, islice
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-import grpc
+import apsw
 
 import dqlite_py
-from dqlite_py.pb import rpc_pb2
+from dqlite_py.auth.state import SQL_KEY_PREFIX
+from dqlite_py.pb import auth_pb2
+from dqlite_py.pb import rpc_pb2 as rpc
+from harness.etcd_client import EtcdClient, Login, prefix_end
+from harness.processes import eventually
 
 PRODUCT: Final = "/dqlite_py/"
 GENERATED: Final = "/dqlite_py/pb/"
 REPETITIONS: Final = 40
-PAUSE_S: Final = 0.03  # between repetitions, so that leftover work does not count for the next one
+SETTLE_S: Final = 0.02  # after a response, for the work that follows it, such as the commit on the followers
 START_S: Final = 60.0
 CLIENT: Final = "client"
+WITH_AUTHENTICATION: Final = "-with-auth"
+_HANDOFF: Final = "ThreadWorker.run"
+_PERIODIC_THREAD: Final = "sql-watchdog"
+_LOGIN: Final = Login("app", "password")
+_FLAGS: Final = {"heartbeat-interval": 300, "election-timeout": 3000, "bcrypt-cost": 4}
+_WARM_UP_REQUESTS: Final = 4
+_VALUE: Final = b"v" * 256
 
 
 @dataclass
@@ -38,17 +50,22 @@ class CallTrace:
 
     calls: list[tuple[int, str, str]] = field(default_factory=list)  # depth, file, function
     jumps: int = 0
+    statements: int = 0  # that SQLite has started, including those of triggers
 
     @property
     def files(self) -> int:
         return len({file for _, file, _ in self.calls})
 
+    @property
+    def handoffs(self) -> int:
+        """The number of jobs that were handed to another thread."""
+        return sum(function == _HANDOFF for _, _, function in self.calls)
+
 
 class CallRecorder:
     """Records the product's function calls on all threads started while it is installed."""
 
-    def __init__(self, repetitions: int) -> None:
-        self._repetitions = repetitions
+    def __init__(self) -> None:
         self._traces: dict[str, CallTrace] | None = None
         self._start = threading.Thread.start
 
@@ -64,21 +81,31 @@ class CallRecorder:
 
         threading.Thread.start = begin  # type: ignore[method-assign]
         threading.setprofile(self._on_profile_event)
+        apsw.connection_hooks.append(self._count_statements)
         try:
             yield
         finally:
+            apsw.connection_hooks.remove(self._count_statements)
             threading.setprofile(None)
             threading.Thread.start = start  # type: ignore[method-assign]
 
+    def _current_trace(self) -> CallTrace | None:
+        traces, thread = self._traces, threading.current_thread()
+        if traces is None or thread.name == _PERIODIC_THREAD:
+            return None
+        return traces.setdefault(vars(thread).get("member", CLIENT).removesuffix("-member"), CallTrace())
+
+    def _count_statements(self, connection: apsw.Connection) -> None:
+        def count_one(_event: object) -> None:
+            if (trace := self._current_trace()) is not None:
+                trace.statements += 1
+
+        connection.trace_v2(apsw.SQLITE_TRACE_STMT, count_one, id=self)
+
     def _on_profile_event(self, frame: FrameType, event: str, _argument: Any) -> None:
-        ways = self._traces
-        if ways is None or event != "call":
-            return
         file = frame.f_code.co_filename
-        if PRODUCT not in file or GENERATED in file:
+        if event != "call" or PRODUCT not in file or GENERATED in file or (way := self._current_trace()) is None:
             return
-        member = vars(threading.current_thread()).get("member", CLIENT).removesuffix("-member")
-        way = ways.setdefault(member, CallTrace())
         depth, caller = _depth(frame)
         way.calls.append((depth, _relative_path(file), frame.f_code.co_qualname))
         way.jumps += caller != file
@@ -90,20 +117,11 @@ class CallRecorder:
         sys.setprofile(self._on_profile_event)
         try:
             request()
+            time.sleep(SETTLE_S)
         finally:
             sys.setprofile(None)
             self._traces = None
         return traces
-
-    def shortest_traces(self, request: Callable[[], object]) -> dict[str, CallTrace]:
-        """Repeat ``request`` and return the shortest trace of each member."""
-        best: dict[str, CallTrace] = {}
-        for _ in range(self._repetitions):
-            time.sleep(PAUSE_S)
-            for member, way in self.record(request).items():
-                if member not in best or len(way.calls) < len(best[member].calls):
-                    best[member] = way
-        return best
 
 
 def _depth(frame: FrameType) -> tuple[int, str]:
@@ -131,14 +149,26 @@ def free_urls(count: int) -> list[str]:
         return [f"http://127.0.0.1:{one.getsockname()[1]}" for one in sockets]
 
 
+class Way(NamedTuple):
+    """One kind of request, and the roles of the members whose work is reported for it."""
+
+    name: str
+    request: Callable[[], object]
+    roles: dict[str, str]  # by member
+
+
+_LEADER: Final = {"n1": "leader"}
+_WRITERS: Final = {**_LEADER, "n2": "a follower"}
+
+
 class TracedCluster:
-    """Three members in this process, with methods that trace one kind of request each."""
+    """Three members in this process, of which n1 leads."""
 
     def __init__(self, stack: ExitStack, recorder: CallRecorder) -> None:
-        self.recorder = recorder
+        self.recorder, self._stack = recorder, stack
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         urls = free_urls(6)
-        self.clients, peers = urls[:3], urls[3:]
+        self._addresses = [url.removeprefix("http://") for url in urls[:3]]
         nodes = [
             dqlite_py.Node(
                 f"{folder}/{name}",
@@ -147,127 +177,121 @@ class TracedCluster:
                 listen_peer_urls=peer,
                 server="" if name == "n1" else urls[0],
                 token="secret",
-                flags={"cluster-init": True} if name == "n1" else {},
+                flags={**_FLAGS, "cluster-init": name == "n1"},
             )
-            for name, client, peer in zip(("n1", "n2", "n3"), self.clients, peers, strict=True)
+            for name, client, peer in zip(("n1", "n2", "n3"), urls[:3], urls[3:], strict=True)
         ]
-        self.start = recorder.record(lambda: self._started(stack, nodes[0]))["n1"]
-        self._started(stack, nodes[1])
-        self.join = recorder.record(lambda: self._started(stack, nodes[2]))
-        self.channels = [
-            stack.enter_context(grpc.insecure_channel(url.removeprefix("http://"))) for url in self.clients
-        ]
-        time.sleep(1.0)
+        self.start = recorder.record(partial(self._start, nodes[0]))["n1"]
+        self._start(nodes[1])
+        self.join = recorder.record(partial(self._start, nodes[2]))
+        leader = self._client(0, None)
+        eventually(lambda: not any(one.isLearner for one in leader.members().members), "all members vote", START_S)
+        with closing(self._connect("", create=True)) as connection:
+            connection.execute("CREATE TABLE one (a INTEGER PRIMARY KEY, b TEXT)")
+            connection.execute("CREATE TABLE account (id INTEGER PRIMARY KEY, balance INTEGER)")
+            connection.execute("INSERT INTO account VALUES (1, 0), (2, 0)")
 
-    @staticmethod
-    def _started(stack: ExitStack, node: dqlite_py.Node) -> None:
-        stack.enter_context(node)
+    def _start(self, node: dqlite_py.Node) -> None:
+        self._stack.enter_context(node)
         if not node.ready(START_S):
             raise TimeoutError("a member is not ready")
 
-    def put(self, member: int) -> dict[str, CallTrace]:
-        """Trace a put to the member with this index; member 0 is the leader."""
-        put = self.channels[member].unary_unary(
-            "/etcdserverpb.KV/Put",
-            request_serializer=rpc_pb2.PutRequest.SerializeToString,
-            response_deserializer=rpc_pb2.PutResponse.FromString,
-        )
-        request = rpc_pb2.PutRequest(key=b"/registry/key", value=b"v" * 256)
-        return self.recorder.shortest_traces(lambda: put(request))
+    def _client(self, member: int, login: Login | None) -> EtcdClient:
+        client = self._stack.enter_context(closing(EtcdClient(self._addresses[member])))
+        if login is not None:
+            client.use_token(client.log_in(login))
+        return client
 
-    def txn(self) -> dict[str, CallTrace]:
-        """Trace the transaction with which kube-apiserver updates a key."""
-        txn = self.channels[0].unary_unary(
-            "/etcdserverpb.KV/Txn",
-            request_serializer=rpc_pb2.TxnRequest.SerializeToString,
-            response_deserializer=rpc_pb2.TxnResponse.FromString,
-        )
-        revision = 0
+    def _connect(self, credentials: str, **settings: Any) -> dqlite_py.Connection:
+        return dqlite_py.connect(f"dqlite://{credentials}{self._addresses[0]}/calls", autocommit=True, **settings)
 
-        def update() -> None:
-            nonlocal revision
-            key = b"/registry/pods/one"
-            request = rpc_pb2.TxnRequest(
-                compare=[rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=revision)],
-                success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=b"v" * 256))],
-                failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))],
-            )
-            response = txn(request)
-            assert response.succeeded
-            revision = response.header.revision
+    def _enable_authentication(self) -> None:
+        client = self._client(0, None)
+        for user in ("root", _LOGIN.name):
+            client.call(rpc.AuthUserAddRequest(name=user, password=_LOGIN.password))
+            client.call(rpc.AuthRoleAddRequest(name=user))
+            client.call(rpc.AuthUserGrantRoleRequest(user=user, role=user))
+        for key in (b"/registry/", SQL_KEY_PREFIX):
+            permission = auth_pb2.Permission(permType="READWRITE", key=key, range_end=prefix_end(key))
+            client.call(rpc.AuthRoleGrantPermissionRequest(name=_LOGIN.name, perm=permission))
+        client.call(rpc.AuthEnableRequest())
 
-        return self.recorder.shortest_traces(update)
+    def ways(self) -> Iterator[Way]:
+        """Yield each kind of request, first without and then with authentication. Call this only once."""
+        yield from self._key_ways(None)
+        yield from self._sql_ways("")
+        self._enable_authentication()
+        for way in chain(self._key_ways(_LOGIN), self._sql_ways(f"{_LOGIN.name}:{_LOGIN.password}@")):
+            yield way._replace(name=way.name + WITH_AUTHENTICATION)
 
-    def read(self) -> dict[str, CallTrace]:
-        """Trace a linearizable read of one key."""
-        read = self.channels[0].unary_unary(
-            "/etcdserverpb.KV/Range",
-            request_serializer=rpc_pb2.RangeRequest.SerializeToString,
-            response_deserializer=rpc_pb2.RangeResponse.FromString,
-        )
-        request = rpc_pb2.RangeRequest(key=b"/registry/key")
-        return self.recorder.shortest_traces(lambda: read(request))
+    def _key_ways(self, login: Login | None) -> Iterator[Way]:
+        leader, follower, key = self._client(0, login), self._client(1, login), b"/registry/key"
+        yield Way("put", partial(leader.put, key, _VALUE), _WRITERS)
+        yield Way("put-to-follower", partial(follower.put, key, _VALUE), {**_LEADER, "n2": "that follower"})
+        yield Way("read", partial(leader.range, key), _LEADER)
+        revision = leader.put(key, _VALUE).header.revision
+        with follower.watch(None) as events:
+            events.watch_key(key, prev_kv=True, start_revision=revision + 1)
 
-    def insert(self) -> dict[str, CallTrace]:
-        """Trace an INSERT through the SQL driver."""
-        url = self.clients[0].replace("http://", "dqlite://") + "/calls"
-        with dqlite_py.connect(url, create=True, autocommit=True) as connection:
-            connection.execute("CREATE TABLE one (a INTEGER PRIMARY KEY, b TEXT)")
-            return self.recorder.shortest_traces(
-                lambda: connection.execute("INSERT INTO one (b) VALUES (?)", ("some text",))
-            )
+            def update() -> None:  # as kube-apiserver does
+                nonlocal revision
+                request = rpc.TxnRequest(
+                    compare=[rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)],
+                    success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=_VALUE))],
+                    failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
+                )
+                revision = leader.txn(request).header.revision
+                assert next(events).events[0].kv.mod_revision == revision
 
-    def event(self) -> dict[str, CallTrace]:
-        """Trace a put to the leader together with its watch event on a follower."""
-        watch = self.channels[1].stream_stream(
-            "/etcdserverpb.Watch/Watch",
-            request_serializer=rpc_pb2.WatchRequest.SerializeToString,
-            response_deserializer=rpc_pb2.WatchResponse.FromString,
-        )
-        ending = threading.Event()
+            yield Way("update", update, {**_LEADER, "n2": "the watching follower"})
 
-        def wanted() -> Iterator[rpc_pb2.WatchRequest]:
-            yield rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"/registry/key"))
-            ending.wait()
+    def _sql_ways(self, credentials: str) -> Iterator[Way]:
+        roles = {CLIENT: "driver", **_LEADER}
+        with closing(self._connect(credentials, consistency="local")) as connection:
+            execute, numbers = connection.execute, count()
+            yield Way("insert", partial(execute, "INSERT INTO one (b) VALUES (?)", ("some text",)), roles)
+            yield Way("select", lambda: execute("SELECT balance FROM account WHERE id = ?", (1,)).fetchall(), roles)
 
-        events = watch(wanted())
-        next(events)
-        put = self.channels[0].unary_unary(
-            "/etcdserverpb.KV/Put",
-            request_serializer=rpc_pb2.PutRequest.SerializeToString,
-            response_deserializer=rpc_pb2.PutResponse.FromString,
-        )
-        request = rpc_pb2.PutRequest(key=b"/registry/key", value=b"v" * 256)
-        try:
-            return self.recorder.shortest_traces(lambda: (put(request), next(events)))
-        finally:
-            ending.set()
-            events.cancel()
+            def transfer() -> None:
+                execute("BEGIN IMMEDIATE")
+                execute("SELECT balance FROM account WHERE id = ?", (1,)).fetchall()
+                for account in (1, 2):
+                    execute("UPDATE account SET balance = ? WHERE id = ?", (next(numbers), account))
+                execute("COMMIT")
+
+            yield Way("transaction", transfer, roles)
+
+    def repeat(self, way: Way) -> Iterator[dict[str, CallTrace]]:
+        """Send a request endlessly, after a warm-up, and yield the trace of each role."""
+        for _ in range(_WARM_UP_REQUESTS):
+            self.recorder.record(way.request)
+        while True:
+            traces = self.recorder.record(way.request)
+            yield {role: traces.get(member, CallTrace()) for member, role in way.roles.items()}
 
 
-def trace_all(site: TracedCluster) -> Iterator[tuple[str, str, CallTrace]]:
-    """Yield the name of each traced request, the role of the member, and the trace."""
-    put = site.put(0)
-    yield "put", "leader", put["n1"]
-    yield "put", "a follower", min(put["n2"], put["n3"], key=lambda way: len(way.calls))
-    there = site.put(1)
-    yield "put-to-follower", "that follower", there["n2"]
-    yield "put-to-follower", "leader", there["n1"]
-    yield "txn", "leader", site.txn()["n1"]
-    yield "read", "leader", site.read()["n1"]
-    insert = site.insert()
-    yield "insert", "driver", insert[CLIENT]
-    yield "insert", "leader", insert["n1"]
-    yield "watch-event", "a follower", site.event()["n2"]
-    yield "start", "a lone member", site.start
-    yield "join", "the joining member", site.join["n3"]
-    yield "join", "leader", site.join["n1"]
+@contextmanager
+def traced_cluster() -> Iterator[TracedCluster]:
+    """Run a cluster whose calls can be recorded."""
+    recorder = CallRecorder()
+    with recorder.installed(), ExitStack() as stack:
+        yield TracedCluster(stack, recorder)
+
+
+def median_traces(site: TracedCluster, repetitions: int) -> Iterator[tuple[str, str, CallTrace]]:
+    """Yield the name of each kind of request, the role of a member, and its trace of median length."""
+    for way in site.ways():
+        repeated = list(islice(site.repeat(way), repetitions))
+        for role in way.roles.values():
+            ordered = sorted((traces[role] for traces in repeated), key=lambda trace: len(trace.calls))
+            yield way.name, role, ordered[(repetitions - 1) // 2]
 
 
 def format_table(traces: list[tuple[str, str, CallTrace]]) -> str:
-    lines = ["| way | who | calls | files | jumps |", "|---|---|---|---|---|"]
+    lines = ["| way | who | calls | statements | handoffs | files | jumps |", "|---|---|---|---|---|---|---|"]
     for name, who, way in traces:
-        lines.append(f"| {name} | {who} | {len(way.calls)} | {way.files} | {way.jumps} |")
+        counts = len(way.calls), way.statements, way.handoffs, way.files, way.jumps
+        lines.append(f"| {name} | {who} | {' | '.join(map(str, counts))} |")
     return "\n".join(lines)
 
 
@@ -278,9 +302,10 @@ def format_call_tree(way: CallTrace) -> str:
 
 def call_report(way: str = "", repetitions: int = REPETITIONS) -> str:
     """Return the table of all traces, preceded by the call tree of the request named ``way``."""
-    recorder = CallRecorder(repetitions)
-    with recorder.installed(), ExitStack() as stack:
-        traces = list(trace_all(TracedCluster(stack, recorder)))
+    with traced_cluster() as site:
+        traces = list(median_traces(site, repetitions))
+    traces.append(("start", "a lone member", site.start))
+    traces += [("join", "the joining member", site.join["n3"]), ("join", "leader", site.join["n1"])]
     trees = [
         f"# {name}, {who}: {len(calls.calls)} calls\n{format_call_tree(calls)}\n"
         for name, who, calls in traces
