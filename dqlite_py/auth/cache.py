@@ -37,6 +37,7 @@ class AuthCache:
         self.state = AuthState()  # the newest that this member has loaded; it may be stale
         # True only if certain, so it is false while the state is stale.
         self.is_auth_disabled = True
+        self.fresh_state: AuthState | None = self.state  # None while the state is stale
         self._change_count = 0  # counts applied changes and reloads
         self._stale = False
         self._reload_needed = asyncio.Event()  # set while the state is stale
@@ -105,7 +106,7 @@ class AuthCache:
         elif version != self.state.version:
             self._notify_listeners()
             self._state_changed.clear()  # ``wait_for_change`` must wait for this state too
-            self._stale, self.is_auth_disabled = True, False
+            self._stale, self.is_auth_disabled, self.fresh_state = True, False, None
             self._fresh.clear()
             self._reload_needed.set()
 
@@ -182,7 +183,7 @@ class AuthCache:
         if self._stale or state.version != self.state.version:
             self._notify_listeners()
             self._state_changed.set()
-        self.state = state
+        self.state = self.fresh_state = state
         self._stale, self.is_auth_disabled = False, not state.enabled
         self._reload_needed.clear()
         self._fresh.set()

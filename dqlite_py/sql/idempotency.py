@@ -128,10 +128,11 @@ def store_record(
     With ``run_cleanup``, a bounded number of old records is also deleted. The caller should request
     that once per log entry.
     """
-    table = _load_table(session)
-    table.put(key, last_index, request_fingerprint, response, user)
+    record, table = (key, last_index, request_fingerprint, response, user), None
+    if not idempotency_table.replace_record(session, *record):
+        (table := _load_table(session)).put(*record)
     if run_cleanup:
-        table.run_cleanup_step(last_index, RETAINED_ENTRIES)
+        (table or _load_table(session)).run_cleanup_step(last_index, RETAINED_ENTRIES)
 
 
 def migrate_table(session: SqliteConnection) -> bool:

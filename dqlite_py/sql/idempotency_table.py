@@ -62,6 +62,11 @@ _RECORDS: Final = """SELECT key, entry, length(sha256), length(response), coales
     FROM _dqlite_requests WHERE +key NOT IN ('floor', 'state') """
 _EXPIRED: Final = """AND entry < (SELECT max(entry) FROM _dqlite_requests WHERE entry < ?)
     ORDER BY entry, key LIMIT ?"""
+# Replaces a client's newest record if both count as equally large; see ``IdempotencyRecord.bytes_by_pool``.
+_REPLACE: Final = f"""UPDATE _dqlite_requests SET key = ?1, entry = ?2, sha256 = ?3, response = ?4
+    WHERE key = (SELECT max(key) FROM _dqlite_requests WHERE key > ?6 AND key < ?7)
+    AND owner = ?5 AND length(sha256) = length(?3)
+    AND (length(response) + {SIZE_STEP_BYTES - 1}) / {SIZE_STEP_BYTES} = ?8"""  # noqa: S608
 _PAGES: Final = """SELECT sum(pageno) FROM temp.dbstat WHERE aggregate = TRUE
     AND name IN ('_dqlite_requests', '_dqlite_requests_by_entry')"""
 
@@ -78,6 +83,24 @@ def client_key_range(key: str) -> tuple[str, str]:
     """
     prefix = key[:-SEQUENCE_DIGITS]
     return prefix, prefix + "~"
+
+
+def replace_record(
+    session: SqliteConnection, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str
+) -> bool:
+    """Store a record in place of its client's previous one, if that changes no size counter.
+
+    Returns False, without effect, if the caller must use ``IdempotencyTable.put``. The table's pages
+    are not counted, so their number can drift slightly until the next expiry measures it.
+    """
+    if len(response) > SMALL_RESPONSE_BYTES or not key_has_sequence_number(key):
+        return False
+    steps = -(-len(response) // SIZE_STEP_BYTES)
+    try:
+        session.execute(_REPLACE, (key, entry, fingerprint, response, owner, *client_key_range(key), steps))
+    except MissingTableError:
+        return False
+    return bool(session.changes())
 
 
 class EvictionPoolId(NamedTuple):
@@ -287,8 +310,7 @@ class IdempotencyTable:
         by the freed pages.
         """
         expires = newest >= self.next_expiry_index
-        is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
-        if not (expires or is_over or self.freed_pages):
+        if not (expires or self.freed_pages or self._is_over_a_limit()):
             return
         pages_before = self._used_pages()
         has_expired_all = expires and self._expire(newest - retained_entries)
@@ -330,6 +352,15 @@ class IdempotencyTable:
         """
         pools = self.pools.items()
         return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
+
+    def _is_over_a_limit(self) -> bool:
+        record_bytes = response_bytes = 0
+        for name, pool in self.pools.items():
+            if name.content == "records":
+                record_bytes += pool.size_bytes
+            else:
+                response_bytes += pool.size_bytes
+        return record_bytes > MAX_RECORD_BYTES or response_bytes > MAX_RESPONSE_BYTES
 
     def _excess_bytes(self, *, records: bool) -> int:
         limit_bytes = MAX_RECORD_BYTES if records else MAX_RESPONSE_BYTES

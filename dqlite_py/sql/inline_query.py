@@ -23,6 +23,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from dqlite_py.auth.cache import AuthCache
+from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import DqliteError
 from dqlite_py.loop.client_context import CURRENT_CLIENT, is_backpressured
 from dqlite_py.loop.promise import Promise
@@ -58,6 +60,7 @@ class _QueuedQuery(NamedTuple):
     promise: Promise[pb.QueryResponse]
     barrier: Promise[None] | None  # the read barrier, if the read is linearizable
     client: object | None
+    auth_state: AuthState | None  # the users and roles that permitted it
 
 
 @dataclass(eq=False, slots=True)
@@ -78,14 +81,9 @@ class InlineQueryRunner:
     loop.
     """
 
-    def __init__(self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]) -> None:
-        """Create a runner for short queries on the event loop.
-
-        ``is_auth_off`` must return whether authentication is disabled. Queries run on the event
-        loop only while it is.
-        """
+    def __init__(self, replica: Replica, now_s: Callable[[], float], auth_cache: AuthCache) -> None:
         self._replica = replica
-        self._is_auth_off = is_auth_off
+        self._auth_cache = auth_cache
         self._now_s = now_s
         # Keyed by database and SQL text, with the most recently used last.
         self._profiles: dict[tuple[str, str], _QueryProfile] = {}
@@ -189,8 +187,9 @@ class InlineQueryRunner:
     ) -> Promise[pb.QueryResponse]:
         """Queue a query to run on the event loop, and return a promise of its response.
 
-        If the query turns out to need a reader thread, ``fallback`` is called to produce the
-        response.
+        The caller has authorized it against the current users and roles. If these change before the
+        response is ready, or the query turns out to need a reader thread, ``fallback`` is called to
+        produce the response.
 
         For a linearizable read, ``barrier`` is the pending ReadIndex round. The query runs without
         waiting for the barrier, and only its response is held back. If the database has changed
@@ -198,7 +197,9 @@ class InlineQueryRunner:
         """
         promise: Promise[pb.QueryResponse] = Promise()
         promise.retry_on((NeedsReaderThread,), fallback)
-        self._waiting.append(_QueuedQuery(request, promise, barrier, CURRENT_CLIENT.get()))
+        self._waiting.append(
+            _QueuedQuery(request, promise, barrier, CURRENT_CLIENT.get(), self._auth_cache.fresh_state)
+        )
         self._schedule()
         return promise
 
@@ -225,8 +226,8 @@ class InlineQueryRunner:
             self._schedule()
 
     def _serve(self, queued: _QueuedQuery) -> None:
-        request, promise, barrier, client = queued
-        if is_backpressured(client):  # the client has a backlog of unsent responses
+        request, promise, barrier, client, auth_state = queued
+        if auth_state is not self._auth_cache.fresh_state or is_backpressured(client):
             promise.set_exception(NeedsReaderThread())
             return
         databases, name = self._replica.databases, request.database
@@ -251,8 +252,7 @@ class InlineQueryRunner:
             if barrier.error is not None:
                 _resolve(promise, barrier.error)
             else:
-                # Authentication may have been enabled while the barrier was in flight.
-                same = databases.last_write_index(name) == newest and self._is_auth_off()
+                same = databases.last_write_index(name) == newest and auth_state is self._auth_cache.fresh_state
                 _resolve(promise, response if same else NeedsReaderThread())
 
         barrier.add_done_callback(confirmed)

@@ -13,7 +13,7 @@ import msgpack
 
 from dqlite_py import errors
 from dqlite_py.auth.cache import AuthCache
-from dqlite_py.auth.refusals import PermissionDenied
+from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.loop.promise import Promise
 from dqlite_py.loop.tenants import Tenant, charged_to
@@ -105,7 +105,7 @@ class SqlService:
         self._shares = WriterFairness(now_s, request_timeout_s)
         self._freshness = ReadFreshness(replica, now_s)
         self.feeds = ChangeFeeds(replica, auth_cache, self.admission)
-        self._inline = InlineQueryRunner(replica, now_s, lambda: auth_cache.is_auth_disabled)
+        self._inline = InlineQueryRunner(replica, now_s, auth_cache)
         self.temporary_tables = TemporaryTables(replica, self._liveness, self.admission)
         self._transactions = LeaderTransactions(
             replica, auth_cache, self._liveness, self._limits, self._shares, self.temporary_tables
@@ -331,13 +331,21 @@ class SqlService:
         """
         mark_connection_as_sql_client(caller, request.database)
         level = request.consistency
-        if level == pb.BOUNDED or not (self._auth_cache.is_auth_disabled and self._inline.is_eligible(request)):
+        if level == pb.BOUNDED or not (self._inline.is_eligible(request) and self._may_read_now(request, caller)):
             return self._read(request, caller, partial(self._wait_for_consistency, request))
         barrier = self._replica.read_barrier() if level == pb.LINEARIZABLE else None
         if not isinstance(barrier, Promise | None):
             return self._read(request, caller, lambda: barrier)
         fallback = partial(self._read, request, caller, lambda: barrier)
         return self._inline.submit(request, barrier, fallback)
+
+    def _may_read_now(self, request: pb.QueryRequest, caller: Caller | None) -> bool:
+        """Return whether the cached users and roles certainly permit a query. Otherwise the general path decides."""
+        state = self._auth_cache.fresh_state
+        try:
+            return state is not None and (not state.enabled or may_read(state, caller, request.database))
+        except AuthRefusal:
+            return False
 
     def query_unary_encoded(self, message: bytes, _call: object = None) -> bytes | Awaitable[pb.QueryResponse]:
         """Run a short query from a serialized request.

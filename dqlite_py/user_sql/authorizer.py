@@ -236,9 +236,8 @@ class Authorizer:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._internal_calls = 0  # authorizer calls for the server's statements
-        # Call this only while ``enabled`` is false.
-        self.schema_hash = SchemaHasher(connection, lambda: self._internal_calls).current_hash
+        self._hasher = SchemaHasher(connection)
+        self.schema_hash = self._hasher.current_hash  # call this only while ``enabled`` is false
         # By statement text, most recently used last.
         self._access_cache: dict[str, TableAccess] = {}
         self.table_access = TableAccess()  # of the running or the last statement
@@ -246,7 +245,7 @@ class Authorizer:
         self._parameters: Any = ()
         self._writes = self._calls = 0  # write operations and function calls seen while compiling the statement
         self.reserved_names = ReservedNames()  # of the schema at the last refresh
-        self._reserved_names_token: int | None = None
+        self._refreshed_token: int | None = None  # of that schema
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
         self.extensions = ExtensionGuard(connection)
@@ -375,10 +374,12 @@ class Authorizer:
         was_enabled, self.enabled = self.enabled, False
         try:
             token = self._schema.refresh(connection)
-            self.limits.refresh_schema(token)
-            if token != self._reserved_names_token:
-                self.reserved_names, self._reserved_names_token = ReservedNames(connection), token
-            self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
+            if token != self._refreshed_token:
+                self._refreshed_token = None  # an error below must not leave half of the facts outdated
+                self.limits.refresh_schema(token)
+                self.reserved_names = ReservedNames(connection)
+                self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
+                self._refreshed_token = token
         finally:
             self.enabled = was_enabled
 
@@ -479,11 +480,13 @@ class Authorizer:
     def begin_change_log(self, connection: apsw.Connection) -> ChangeLog | None:
         """Start recording a request's row changes for change data capture.
 
-        Returns the connection's ``ChangeLog``, or None if the database's change log is disabled.
+        Returns the connection's ``ChangeLog``, or None if the database's change log is disabled. Like
+        ``refresh_schema``, this updates the facts about the schema.
         """
+        self.refresh_schema(connection)
         if self._log is None:
             self._log = ChangeLog(connection, self._writing_change_log, self.schema_hash)
-        return self._log if self._log.begin() else None
+        return self._log if self._log.begin(self._refreshed_token) else None
 
     def __call__(
         self, operation: int, first: str | None, second: str | None, database: str | None, source: str | None
@@ -493,7 +496,7 @@ class Authorizer:
         Returns SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments.
         """
         if not self.enabled:
-            self._internal_calls += 1
+            self._hasher.compilations += 1
             return apsw.SQLITE_OK
         self.call_count += 1
         refusal = self._denial(operation, first or "", second, database)

@@ -158,16 +158,18 @@ class ChangeLog:
         self._touched: dict[str, dict[int, bool]] = {}
         self._pack = msgpack.Packer().pack
 
-    def begin(self) -> bool:
+    def begin(self, schema_token: int | None) -> bool:
         """Start recording row changes for a new request, and return whether the log is enabled.
 
-        Changes that an earlier request left unwritten are discarded.
+        Changes that an earlier request left unwritten are discarded. ``schema_token`` is the hash of
+        the current schema.
         """
         if self._changes:
             self._truncate(0)
         self._statement_start = 0
         self._touched.clear()
-        self._refresh_schema()
+        if schema_token != self._token:
+            self._refresh_schema()
         return self._retention_bytes > 0
 
     # --- recording rows ---------------------------------------------------------------------------

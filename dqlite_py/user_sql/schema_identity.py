@@ -6,7 +6,6 @@ this connection or by another leader, gives a different schema the same number.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import apsw
@@ -26,23 +25,19 @@ class SchemaHasher:
     cached query, and hashes the schema again only if that query was recompiled.
     """
 
-    __slots__ = ("_compilations", "_connection", "_token")
+    __slots__ = ("_connection", "_token", "compilations")
 
-    def __init__(self, connection: apsw.Connection, compilations: Callable[[], int]) -> None:
-        """Track the schema of ``connection``.
-
-        ``compilations`` returns a count that grows whenever the connection compiles SQL.
-        """
+    def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._compilations = compilations
+        self.compilations = 0  # the authorizer increments this whenever SQLite compiles a statement of the server
         self._token: int | None = None
 
     def current_hash(self) -> int:
         """Return a hash of the schema that the connection currently sees. Raises apsw.Error."""
         token, self._token = self._token, None  # an error below must not leave a stale token
-        before = self._compilations()
+        before = self.compilations
         self._connection.execute(_PROBE)
-        if token is None or self._compilations() != before:
+        if token is None or self.compilations != before:
             token = hash(tuple(self._connection.execute(_DEFINITIONS)))
             if is_private(self._connection):  # a change of the temporary schema recompiles every statement
                 token = hash((token, *self._connection.execute(_TEMPORARY_DEFINITIONS)))

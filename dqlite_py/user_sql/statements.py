@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice
 from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -23,7 +23,7 @@ from dqlite_py.sqlite.supervisor import (
     ThreadAbandoned,
     roll_back_transaction,
 )
-from dqlite_py.sqltext import DML_VERBS, analyze, fold_case
+from dqlite_py.sqltext import DML_VERBS, MAX_CACHED_SQL_CHARS, analyze, fold_case
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import (
     NO_SAVEPOINTS_MESSAGE,
@@ -47,7 +47,7 @@ from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.user_sql.programs import RegisteredNames
 from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE
-from dqlite_py.user_sql.table_access import NO_TABLES, TableAccess, TableSet
+from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, NO_TABLES, TableAccess, TableSet
 
 Value: TypeAlias = int | float | str | bytes | None
 Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
@@ -152,6 +152,33 @@ class ExecutionResult:
     written_tables: TableSet = NO_TABLES  # may include more than were really changed
 
 
+class _Plan(NamedTuple):
+    """How to run a statement, as far as its text determines that."""
+
+    sql: str  # rewritten for a replicated database
+    prefix_chars: int  # that the rewrite has inserted before the statement
+    only_describes: bool
+    counts_changes: bool
+    drops_table: bool
+    may_defer_keys: bool
+
+
+def _plan(text: str, is_legacy_client: bool) -> _Plan:
+    sql = text.removeprefix(DESCRIBE_PREFIX)
+    rewritten, analysis = rewrite_for_replication(sql, is_legacy_client=is_legacy_client), analyze(sql)
+    return _Plan(
+        rewritten,
+        prefix_chars=len(rewritten) - len(sql),
+        only_describes=len(sql) < len(text),
+        counts_changes=analyze(rewritten).first_word in _COUNTED,
+        drops_table=analysis.first_word == "DROP" and analysis.words[1:2] == ("table",),
+        may_defer_keys=_DEFERS in sql.lower(),
+    )
+
+
+_plan_cached: Final = lru_cache(MAX_CACHED_STATEMENTS)(_plan)  # a plan depends on nothing else
+
+
 def never_late() -> bool:
     """Return False. This is ``is_late`` for work without a time limit."""
     return False
@@ -203,7 +230,7 @@ class StatementRunner:
         self._number = self._authorizer_calls = 0
         self._prefix_chars = 0  # characters that a rewrite inserted before the statement
         self._late = self._defers_keys = False
-        self._is_schema_fresh = False  # the authorizer's cached schema is current
+        self._is_schema_fresh = may_write  # the authorizer's cached schema is current
         self._in_savepoint = self._between_runs = False  # each run may have its own savepoint
         self._deadline, self._may_write, self._registered = deadline, may_write, registered
         # State of the running or the last statement:
@@ -236,27 +263,22 @@ class StatementRunner:
 
     def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
-        self._only_describes = sql.startswith(DESCRIBE_PREFIX)
-        sql = sql.removeprefix(DESCRIBE_PREFIX)
-        if (
-            self._authorizer.state.drops_without_cascade
-            and self._authorizer.state.enforces_foreign_keys
-            and analyze(sql).words[:2] == ("drop", "table")
-        ):
-            self._authorizer.state.set_foreign_keys(False)
-            try:
-                return self._run(sql, runs, consume)
-            finally:
-                self._authorizer.state.set_foreign_keys(True)
-        if _DEFERS in sql.lower():
-            self._defers_keys = True
-        rewritten = rewrite_for_replication(sql, is_legacy_client=self._authorizer.state.is_legacy_client)
-        self._prefix_chars = len(rewritten) - len(sql)
-        return self._run(rewritten, runs, consume)
+        state = self._authorizer.state
+        plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql, state.is_legacy_client)
+        self._only_describes, self._prefix_chars = plan.only_describes, plan.prefix_chars
+        self._defers_keys |= plan.may_defer_keys
+        if not (plan.drops_table and state.drops_without_cascade and state.enforces_foreign_keys):
+            return self._run(plan.sql, runs, consume, counts=plan.counts_changes)
+        state.set_foreign_keys(False)
+        try:
+            return self._run(plan.sql, runs, consume, counts=plan.counts_changes)
+        finally:
+            state.set_foreign_keys(True)
 
-    def _run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
+    def _run(
+        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None, *, counts: bool
+    ) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
-        counts = analyze(sql).first_word in _COUNTED
         start, calls_before = authorizer.state.total_changes(), authorizer.call_count
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
         authorizer.should_stop = self._should_stop

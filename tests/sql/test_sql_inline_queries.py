@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.auth.refusals import UserEmpty
-from dqlite_py.auth.state import AuthState
+from dqlite_py.auth.refusals import PermissionDenied, UserEmpty
+from dqlite_py.auth.state import AuthState, Caller, User
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.values import decode_rows
 from dqlite_py.sql import inline_query
@@ -230,6 +230,35 @@ def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
         cluster.network.heal()
         with pytest.raises(UserEmpty):
             await reading
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("consistency", [pb.LOCAL, pb.LINEARIZABLE])
+def test_with_authentication_a_permitted_query_runs_on_the_loop_and_a_revoked_one_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consistency: pb.Consistency
+) -> None:
+    def state(*roles: str) -> AuthState:
+        users = {"alice": User(b"", True, roles), "bob": User(b"", True, ())}
+        return AuthState(version=bytes(len(roles) + 1), enabled=True, users=users)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        request = pb.QueryRequest(database=NAME, packs_rows=True, statement=statement(ALL), consistency=consistency)
+        leader.machine.auth._install(state("root"))
+        alice, bob = (Caller(name, leader.machine.auth.state.revision) for name in ("alice", "bob"))
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(2):
+            assert rows(await leader.sql.query_unary(request, alice)) == [1]
+        assert counted.completed == 1
+        for caller, refusal in ((bob, PermissionDenied), (None, UserEmpty)):
+            with pytest.raises(refusal):
+                await leader.sql.query_unary(request, caller)
+        queued = leader.sql.query_unary(request, alice)
+        leader.machine.auth._install(state())
+        with pytest.raises(PermissionDenied):
+            await queued
+        assert counted.attempted == 1
 
     play_sql(tmp_path, scene)
 
