@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from contextlib import closing, contextmanager
 from itertools import count
@@ -14,7 +15,6 @@ from harness.processes import eventually
 from tests.sql.unusual.grammar import identifier
 from tests.sql.unusual.programs import Fault
 from tests.sql.unusual.routes import OWN_RESULT, error_of, http
-from tests.sql.unusual.rules import FUNCTION_NAMES
 from tests.sql.unusual.servers import TIMEOUT_S
 
 SERVER_OBJECT = re.compile(r"_dqlite_(requests(_by_entry|_guard)?|changes(_kept_\d+)?|sqlite_\d+)")
@@ -30,7 +30,7 @@ def _connect(servers, database):
 def _opened(path):
     with closing(apsw.Connection(str(path))) as file:
         file.create_collation("own", lambda one, two: (one > two) - (one < two))
-        file.create_scalar_function(FUNCTION_NAMES[0], lambda *_: OWN_RESULT, deterministic=True)
+        file.create_scalar_function("own", lambda *_: OWN_RESULT, deterministic=True)
         yield file
 
 
@@ -44,11 +44,11 @@ def _retried(servers, member, path, body=None):
     return eventually(attempt, f"a response to {path}", TIMEOUT_S)
 
 
-def back_up(servers, database, member):
+def back_up(servers, database, member, options=""):
     """Download a database, and return the path of the file."""
-    status, content = _retried(servers, member, f"/db/backup?database={database}")
+    status, content = _retried(servers, member, f"/db/backup?database={database}{options}")
     if status != 200:
-        raise Fault("backup", content.decode())
+        raise Fault("backup", json.loads(content)["error"])
     path = servers.directory / "backup.db"
     path.write_bytes(content)
     return path
@@ -58,7 +58,7 @@ def restore(servers, database, path, member):
     """Restore a file through the driver or, for an odd member, through /db/load. Return the error or ""."""
     if member % 2:
         status, content = _retried(servers, member, f"/db/load?database={database}", path.read_bytes())
-        return "" if status == 200 else content.decode()
+        return "" if status == 200 else json.loads(content)["error"]
     with _connect(servers, database) as connection:
         return error_of(connection.restore, path)
 
@@ -90,15 +90,28 @@ def contents(path):
         raise Fault("backup", f"SQLite cannot read it: {error}") from error
 
 
-def check_backup_and_restore(servers, database, target, member):
+def _copy(servers, database, target, seed):
+    """Back up a database, and restore it into ``target``, in the way that the seed selects. Return the error or ""."""
+    if seed % 7 == 0:
+        (servers.directory / "snapshot.zip").unlink(missing_ok=True)
+        restoring = ["restore", "snapshot.zip", "--database", database, *(["--as", target] * (target != database))]
+        error = servers.run_command(seed, "snapshot", "save", "snapshot.zip")
+        return error or servers.run_command(seed, "snapshot", *restoring)
+    if seed % 7 == 1:
+        (servers.directory / "shell.db").unlink(missing_ok=True)
+        return servers.run_command(seed, "sql", database, text=f".backup shell.db\n.open {target}\n.restore shell.db\n")
+    path = back_up(servers, database, seed, "&vacuum") if seed % 7 == 2 else servers.directory / "backup.db"
+    return restore(servers, target, path, seed)
+
+
+def check_backup_and_restore(servers, database, target, seed):
     """Require that a database's backup can be restored into ``target``, and that nothing changes on the way."""
-    path = back_up(servers, database, member)
-    before = contents(path)
+    before = contents(back_up(servers, database, seed))
     if ("table", "bystander") not in before:
         raise Fault("backup", "the bystander's table is missing")
-    if error := restore(servers, target, path, member):
+    if error := _copy(servers, database, target, seed):
         raise Fault("restore", error)
-    after = contents(back_up(servers, target, member + 1))
+    after = contents(back_up(servers, target, seed + 1))
     if changed := sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key)):
         details = "\n".join(f"{key}: {before.get(key)} became {after.get(key)}" for key in changed)
         raise Fault("restore", f"it changed the {changed[0][0]} {changed[0][1]!r}", details)

@@ -59,7 +59,7 @@ class Grammar:
     def program(self):
         steps = self._preparations()
         kinds = ["tables", *(name for name in FEATURES if name in self._features and rules.STATEMENTS[name])]
-        for _ in range(self._random.randint(8, 16)):
+        for _ in range(self._random.randint(12, 22)):
             chosen = self._random.choices(kinds, k=self._random.choice((1, 1, 2, 4)))
             routes = ROUTES if self._chance(0.4 if "large" in chosen else 0.05) else self._routes
             step = self._step(routes, [self._random.choice(rules.STATEMENTS[kind]) for kind in chosen])
@@ -82,7 +82,8 @@ class Grammar:
     def _step(self, routes, templates):
         self._route = self._random.choice(routes)
         if self._route == "query":  # it refuses most other statements
-            templates = [*templates, "<select>"]
+            reads = [template for template in templates if re.match("(<series> )?SELECT|<select|<pragma", template)]
+            templates = [*(templates if self._chance(0.3) else reads), "<select>"]
         statements = tuple(self._expand(part).strip() for template in templates for part in template.split(";;"))
         return Step(self._route, statements, member=self._random.randrange(3), stays_open=self._chance(0.03))
 
@@ -99,18 +100,21 @@ class Grammar:
     def _actions(self):
         chances = {
             "leader": 0.015,
+            "blob": 0.03,
             "feed": 0.05 * ("changes" in self._features),
             "children": 0.25 * ("keys" in self._features),
             "call": 0.2 * bool(self._functions),
         }
-        return [
-            Step(action, (self._call(),) if action == "call" else (), member=self._random.randrange(3))
-            for action, chance in chances.items()
-            if self._chance(chance)
-        ]
+        chosen = [action for action, chance in chances.items() if self._chance(chance)]
+        return [Step(action, self._arguments(action), member=self._random.randrange(3)) for action in chosen]
 
-    def _call(self):
-        return f"SELECT {self._function()}({', '.join('12345'[: self._random.randint(1, 5)])})"
+    def _arguments(self, action):
+        if action == "call":
+            return (f"SELECT {self._function()}({', '.join('12345'[: self._random.randint(1, 5)])})",)
+        if action == "blob":
+            table = self._random.choice([self._any_table(0.5), *self._shadows()[:2]])
+            return table.name, self._random.choice(table.columns[1:])
+        return ()
 
     def _chance(self, probability):
         return self._random.random() < probability

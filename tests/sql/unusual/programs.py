@@ -11,7 +11,7 @@ HRANA_ROUTES = ("hrana", "batch", "sequence", "cursor")
 ROUTES = (*DRIVER_ROUTES, *RQLITE_ROUTES, *HRANA_ROUTES, "embedded", "shell")
 ROUTES_WITH_ROUND_TRIPS = ("autocommit", "transaction", "pipelined", "executemany", "embedded", "shell")
 ROUTES_WITH_FUNCTIONS = (*DRIVER_ROUTES, "embedded")
-ACTIONS = ("leader", "feed", "children", "call", "file")
+ACTIONS = ("leader", "feed", "children", "call", "blob", "file")
 
 
 def abbreviate(text):

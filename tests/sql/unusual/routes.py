@@ -7,7 +7,6 @@ only public interfaces, so a release can take the checkout's place.
 from __future__ import annotations
 
 import json
-import os
 import sqlite3
 import urllib.error
 from contextlib import closing
@@ -69,7 +68,7 @@ def _exchange(servers, member, path, body):
             raise
         return [], repr(error)
     if status == 500:
-        raise Fault("internal error", content.decode())
+        raise Fault("internal error", content.decode().replace('"', ""))
     if status != 200:
         return [], f"status {status}: {content[:200].decode(errors='replace')}"
     if len(content) == MAX_RESULT_BYTES:
@@ -81,7 +80,7 @@ def _exchange(servers, member, path, body):
 
 
 class DriverClient:
-    """One connection of the driver or of an embedded member, which is opened by the first step."""
+    """One connection of the driver or of an embedded member."""
 
     def __init__(self, connect, program, route):
         self._route, self._calls = route, 0
@@ -214,23 +213,14 @@ class ShellClient:
     """Each step is one run of ``dqlite-py sql``. The member selects the source: input, a file, or input and a dump."""
 
     def __init__(self, servers, database, program):
-        self._servers, self._database, self._directory = servers, database, servers.directory / "shell"
+        self._servers, self._database = servers, database
         self._opening = f"PRAGMA foreign_keys = {program.foreign_keys};\n"
-        if not self._directory.exists():
-            self._directory.mkdir()
-            (self._directory / "stdout").symlink_to(os.devnull)
 
     def run(self, step):
         script = script_text(step.repeated)
-        (self._directory / "file.sql").write_text(script, encoding="utf-8")
-        source = (script, ".read file.sql\n", f"{script}.tables\n.schema\n.dump\n")[step.member]
-        (self._directory / "stdin").write_text(self._opening + source, encoding="utf-8")
-        arguments = ["sql", self._database, "--endpoints", self._servers.endpoint(step.member), "-m", "csv"]
-        code = self._servers.shell.call("shell", arguments, str(self._directory))
-        errors = (self._directory / "stderr").read_text(encoding="utf-8")
-        if code not in (0, 1):
-            raise Fault("shell", errors.strip().rpartition("\n")[2], f"exit code {code}\n{errors[-3000:]}")
-        return [errors if code else ""]
+        (self._servers.directory / "file.sql").write_text(script, encoding="utf-8")
+        text = self._opening + (script, ".read file.sql\n", f"{script}.tables\n.schema\n.dump\n")[step.member]
+        return [self._servers.run_command(step.member, "sql", self._database, "-m", "csv", text=text)]
 
     def close(self):
         """Each run has ended already."""

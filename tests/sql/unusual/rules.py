@@ -38,7 +38,18 @@ RTREE_SHADOWS = {"node": ("nodeno", "data"), "rowid": ("rowid", "nodeno"), "pare
 SHADOWS = {"fts3": FTS3_SHADOWS, "fts5": FTS5_SHADOWS, "rtree": RTREE_SHADOWS, "geopoly": RTREE_SHADOWS}
 
 RESERVED_NAMES = (
-    *("_dqlite", "_DQLITE", "_Dqlite", "_dqlite_", "_DQLITE_x", "_dqlitex", "dqlite_x", " _dqlite_x", "_dqlıte_x"),
+    *(
+        "_dqlite",
+        "_dqlite",
+        "_DQLITE",
+        "_Dqlite",
+        "_dqlite_",
+        "_DQLITE_x",
+        "_dqlitex",
+        "dqlite_x",
+        " _dqlite_x",
+        "_dqlıte_x",
+    ),
     *("_dqlite_requests", "_dqlite_requests_by_entry", "_dqlite_requests_guard", "_dqlite_changes", "_dqlite_terms"),
     *("_dqlite_changes_kept_1", "_dqlite_sqlite_1", "_dqlite_counter", "sqlite", "SQLITE", "sqlite_x", "sqlite_stat1"),
 )

@@ -43,7 +43,7 @@ class Servers:
 
     def __enter__(self):
         with self._stack:
-            self.shell = self._stack.enter_context(closing(Worker(WORKER)))
+            self._shell = self._stack.enter_context(closing(Worker(WORKER)))
             self._create_cgroups(self._stack.enter_context(closing(ResourceLedger.claim())))
             self._create_cluster()
             self._stack.callback(lambda: self.cluster.close())
@@ -92,6 +92,17 @@ class Servers:
                 if peak_bytes > CAP_BYTES and not self._cgroups:
                     self._over_cap.add(member.name)
                     member.kill()
+
+    def run_command(self, member, *arguments, text=""):
+        """Run ``dqlite-py`` on an input, and discard its output. Return its error or "". Raises Fault if it crashes."""
+        if not (self.directory / "stdout").is_symlink():
+            (self.directory / "stdout").symlink_to(os.devnull)
+        (self.directory / "stdin").write_text(text, encoding="utf-8")
+        code = self._shell.call("shell", [*arguments, "--endpoints", self.endpoint(member)], str(self.directory))
+        errors = (self.directory / "stderr").read_text(encoding="utf-8")
+        if code not in (0, 1):
+            raise Fault("shell", errors.strip().rpartition("\n")[2], f"exit code {code}\n{errors[-3000:]}")
+        return (errors or "exit code 1") if code else ""
 
     def endpoint(self, member):
         return self.cluster.endpoints[member % 3]

@@ -14,6 +14,7 @@ from harness.processes import WaitTimeout, eventually
 from tests.sql.unusual import files
 from tests.sql.unusual.bystander import Bystander
 from tests.sql.unusual.feeds import FeedReader
+from tests.sql.unusual.grammar import identifier
 from tests.sql.unusual.programs import ACTIONS, Fault
 from tests.sql.unusual.routes import OWN_RESULT, connection_name, error_of, open_client
 from tests.sql.unusual.servers import TIMEOUT_S
@@ -97,6 +98,19 @@ class Trial:
 
     def _children(self, step):
         return files.insert_children(self._servers, self._database, step)
+
+    def _blob(self, step):
+        """Overwrite the start of an old value and of a new one. The step names the table and the column."""
+        insert = "INSERT INTO {} ({}) VALUES (zeroblob(9))".format(*map(identifier, step.statements))
+
+        def overwrite(rowid):
+            with connection:
+                rowid = rowid or connection.execute(insert).lastrowid or 1
+                with connection.blobopen(*step.statements, rowid) as blob:
+                    blob.write(b"\xff" * min(len(blob), 8))
+
+        with closing(dqlite_py.connect(self._servers.url(self._database, step.member), busy_timeout_s=1)) as connection:
+            return [error_of(overwrite, rowid) for rowid in (1, None)]
 
     def _call(self, step):
         """Require that a query of a Python function returns that function's result, whatever its name is."""
