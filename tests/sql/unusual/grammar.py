@@ -1,6 +1,6 @@
 """Generates a program from a seed, by expanding the productions of ``rules.py``.
 
-The grammar assumes that each statement succeeds, except that a rename to a reserved name may fail.
+The grammar does not know which statements succeed. It remembers every table that it has tried to create.
 """
 
 from __future__ import annotations
@@ -36,6 +36,12 @@ def identifier(name):
     return '"' + name.replace('"', '""') + '"'
 
 
+def _weight(table):
+    """Prefer ordinary tables, on which most statements succeed, and avoid those that the server should have refused."""
+    is_reserved = table.name.lower().startswith(("_dqlite_", "sqlite_"))
+    return 0.2 if is_reserved or table.kind == "module" else 3 if table.kind == "table" else 1
+
+
 class Grammar:
     """``_subject`` is the table that the current statement is about, and ``_partner`` the one that it refers to."""
 
@@ -69,7 +75,7 @@ class Grammar:
 
     def _preparations(self):
         """Return the first steps. Some programs begin by restoring a file that SQLite alone has written."""
-        templates = ["<create_table>", "<insert>"]
+        templates = ["CREATE TABLE <new_table> (<c0> INTEGER PRIMARY KEY, <c1>, <c2>)", "<create_table>", "<insert>"]
         templates += [template for name, template in rules.PREPARATIONS.items() if name in self._features]
         writers = [route for route in self._routes if route != "query"]
         steps = [self._step(["file"], [*templates, "<write>"])] if self._chance(0.15) else []
@@ -88,9 +94,13 @@ class Grammar:
         return Step(self._route, statements, member=self._random.randrange(3), stays_open=self._chance(0.03))
 
     def _repeat(self, step):
-        """Sometimes repeat a step's last statement. Only a query of very long names is worth many repetitions."""
+        """Sometimes repeat a step's last statement. Only an empty query of long names is repeated often."""
         last = step.statements[-1]
-        is_wide = last.startswith("SELECT *") and max(map(len, self._subject.columns)) > MIN_WIDE_BYTES
+        is_wide = (
+            last.startswith("SELECT *")
+            and last.endswith("WHERE 0")
+            and max(map(len, self._subject.columns)) > MIN_WIDE_BYTES
+        )
         if is_wide and step.route not in ROUTES_WITH_ROUND_TRIPS:
             times = self._random.choice((30, 2000))
         else:
@@ -112,7 +122,7 @@ class Grammar:
         if action == "call":
             return (f"SELECT {self._function()}({', '.join('12345'[: self._random.randint(1, 5)])})",)
         if action == "blob":
-            table = self._random.choice([self._any_table(0.5), *self._shadows()[:2]])
+            table = self._random.choice([self._tables[0], self._any_table(0.5), *self._shadows()[:1]])
             return table.name, self._random.choice(table.columns[1:])
         return ()
 
@@ -179,13 +189,14 @@ class Grammar:
         return self._quote(self._fresh_name(self._random.choice(rules.SAVEPOINT_NAMES)))
 
     def _create(self, kind):
-        name = self._planned.pop(kind) if kind in self._planned else self._fresh_name()
+        share = 0.25 if self._tables else 0  # the first table has a plain name
+        name = self._planned.pop(kind) if kind in self._planned else self._fresh_name(share=share)
         columns = [self._fresh_name(plain, 0.1) for plain in ("abc" if kind in ("table", "view", "rtree") else "ab")]
         self._tables.append(Table(name, kind, columns))
         return self._choose(self._tables[-1:])
 
     def _choose(self, tables):
-        self._subject = self._random.choice(tables or self._tables)
+        self._subject = self._pick(tables or self._tables)
         return self._same()
 
     def _same(self):
@@ -204,7 +215,10 @@ class Grammar:
             return Table(name, "internal", [*rules.INTERNAL_TABLES[name]])
         if "shadows" in self._features and self._chance(0.15) and (shadows := self._shadows()):
             return self._random.choice(shadows)
-        return self._random.choice([table for table in self._tables if table.kind != "module"])
+        return self._pick(self._tables)
+
+    def _pick(self, tables):
+        return self._random.choices(tables, [*map(_weight, tables)])[0]
 
     def _table(self):
         return self._choose([self._any_table(0.1)])

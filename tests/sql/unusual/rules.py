@@ -207,7 +207,7 @@ RULES = {
     "end": ("COMMIT", "END", "ROLLBACK", "RELEASE <savepoint>", "ROLLBACK TO <savepoint>"),
     "write": ("<insert>", "<insert>", "<change> <returning>"),
     "schema_edit": ("sql = <literal>", "name = <name_text>", "tbl_name = <name_text>", "sql = sql || ' STRICT'"),
-    "whole": ("SELECT * FROM <same>", "SELECT * FROM <same> WHERE 0"),
+    "whole": ("SELECT * FROM <same>", "SELECT * FROM <same> WHERE 0", "SELECT * FROM <same> WHERE 0"),
     "big": ("zeroblob(<size>)", "printf('%.*c', <size>, 'x')", "printf('%.*c', <size>, char(1))"),
     "size": ("20000", "300000", "3000000"),
 }
@@ -305,7 +305,7 @@ STATEMENTS = {
     "functions": ("SELECT <function>(<c0>, <small>) FROM <table>", "<write>"),
     "large": (
         *("<series> SELECT i AS <long_name> FROM n",) * 2,
-        *("<series> SELECT <big> FROM n", "<series> SELECT * FROM n, <table>"),
+        *("<series> SELECT <big> FROM n LIMIT 250", "<series> SELECT * FROM n, <table> LIMIT 3000"),
         *("INSERT INTO <table> (<c1>) VALUES (<big>) <returning>", "DELETE FROM <table> RETURNING *, *, *"),
         "<series> INSERT INTO <table> (<c1>) SELECT i FROM n RETURNING 1 AS <long_name>",
         "CREATE TABLE <new_table> (<c0>, <c1>, <c2>);; ALTER TABLE <same> ADD COLUMN <long_column>;; <whole>",
