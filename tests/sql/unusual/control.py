@@ -22,7 +22,7 @@ from tests.sql.unusual.trial import Tally
 
 SEEDS = range(100, 2100)  # the long run covers these in an hour
 PROGRAMS_PER_FAULT = 15
-SHRINK_RUNS = 12
+SHRINK_RUNS = 6
 STEP = r"[^\n]*(\n    [^\n]*)*"  # the rest of a step
 # A pattern for the fault, and patterns for the program.
 FAULTS = {

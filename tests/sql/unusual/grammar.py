@@ -17,6 +17,7 @@ FEATURES = tuple(name for name in rules.STATEMENTS if name != "tables")
 VIRTUAL_FEATURES = ("fts3", "fts5", "spatial")
 MAX_REPEATED_BYTES = 1_000_000
 MIN_WIDE_BYTES = 50_000
+SCRIPT_ROUTES = ("executescript", "atomic", "request", "load", "batch", "sequence")
 SYMBOL = re.compile(r"<(\w+)>")
 GUARD = re.compile(r"(?:(\w+): )?(.*)", re.DOTALL)
 
@@ -102,7 +103,7 @@ class Grammar:
             and max(map(len, self._subject.columns)) > MIN_WIDE_BYTES
         )
         if is_wide and step.route not in ROUTES_WITH_ROUND_TRIPS:
-            times = self._random.choice((30, 2000))
+            times = 2000 if step.route in SCRIPT_ROUTES else 100
         else:
             times = self._random.choice((4, 24)) if self._chance(0.3 if "INSERT" in last else 0.05) else 1
         return replace(step, times=max(1, min(times, MAX_REPEATED_BYTES // len(last))))
@@ -222,6 +223,9 @@ class Grammar:
 
     def _table(self):
         return self._choose([self._any_table(0.1)])
+
+    def _widest(self):
+        return self._choose([max(self._tables, key=lambda table: sum(map(len, table.columns)))])
 
     def _table_text(self):
         return text(self._any_table(0.3).name)

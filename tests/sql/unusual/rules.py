@@ -309,7 +309,7 @@ STATEMENTS = {
         *("INSERT INTO <table> (<c1>) VALUES (<big>) <returning>", "DELETE FROM <table> RETURNING *, *, *"),
         "<series> INSERT INTO <table> (<c1>) SELECT i FROM n RETURNING 1 AS <long_name>",
         "CREATE TABLE <new_table> (<c0>, <c1>, <c2>);; ALTER TABLE <same> ADD COLUMN <long_column>;; <whole>",
-        *("INSERT INTO <table> (<c1>) VALUES (<small>);; <whole>",) * 2,
+        *("INSERT INTO <widest> (<c1>) VALUES (<small>);; <whole>",) * 2,
     ),
     # These features only change the names in other statements.
     **dict.fromkeys(("reserved", "borrowed", "odd", "long", "internal"), ()),
