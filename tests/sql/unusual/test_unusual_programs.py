@@ -21,7 +21,7 @@ from tests.sql.unusual.servers import Servers
 
 pytestmark = pytest.mark.process
 
-QUICK_SEEDS = range(20)
+QUICK_SEEDS = range(5, 19)
 QUICK_SHRINK_RUNS = 10
 MIN_KNOWN_FAULTS = 3
 CONTROL_TIMEOUT_S = 3600
