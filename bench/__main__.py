@@ -595,9 +595,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--way", default="", help="list or check the calls of one request path, such as put")
     subparser.add_argument("--repetitions", type=int, default=REPETITIONS)
     budget = subparser.add_mutually_exclusive_group()
-    budget.add_argument(
-        "--check", action="store_true", help="fail if a count is 5 %% above call_budget.csv"
-    )
+    budget.add_argument("--check", action="store_true", help="fail if a count is 5 %% above call_budget.csv")
     budget.add_argument("--record", action="store_true", help="write the counts of all paths to call_budget.csv")
     return top
 
