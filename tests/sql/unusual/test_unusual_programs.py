@@ -21,7 +21,7 @@ from tests.sql.unusual.servers import Servers
 
 pytestmark = pytest.mark.process
 
-QUICK_SEEDS = range(5, 19)
+QUICK_SEEDS = (10, 16, 25, 36, 53, 91, 96, 99)  # short programs that cover every feature and route
 QUICK_SHRINK_RUNS = 10
 MIN_KNOWN_FAULTS = 3
 CONTROL_TIMEOUT_S = 3600
