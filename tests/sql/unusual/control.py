@@ -20,7 +20,7 @@ from tests.sql.unusual.grammar import program_of
 from tests.sql.unusual.servers import Servers
 from tests.sql.unusual.trial import Tally
 
-SEEDS = range(100, 2100)  # the long run covers these in an hour
+SEEDS = range(100, 2100)  # the first seeds of the long run
 PROGRAMS_PER_FAULT = 15
 SHRINK_RUNS = 6
 STEP = r"[^\n]*(\n    [^\n]*)*"  # the rest of a step
