@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 from dqlite_py.errors import StartRefused
@@ -128,6 +129,9 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
         for name in disk.listdir(root):
             if name != str(generation):
                 disk.rmtree(f"{root}/{name}")
+    # An abandoned statement needs an empty file there, which fits even on a full disk. A directory would not.
+    with suppress(OSError):  # its first use tries again, and reports the error
+        seams.file_disk.mkdir(f"{datadir.path}/{TEMPORARY_DIRECTORY}")
 
 
 def _remove_dropped(seams: DatabaseSeams, datadir: DataDir, manifest: LogManifest, catalog: Catalog) -> None:

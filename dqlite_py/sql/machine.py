@@ -252,11 +252,7 @@ class SqlMachine:
 
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
-        if cpu_deadline.abandoned_number is not None:  # its batch runs again without it
-            raise abandoned_statement_error(cpu_deadline.abandoned_number)
-        if cpu_deadline.stopped:  # interrupted, cancelled or revoked while queued
-            raise whole_request_error(SQLITE_INTERRUPT, released_errors.INTERRUPTED, pb.Reason.INTERRUPTED_BY_CLIENT)
-        cpu_deadline.start_lazily()
+        _start_unless_ended(cpu_deadline)
         statements = StatementRunner(
             session,
             is_late=cpu_deadline.is_expired,
@@ -371,6 +367,15 @@ class SqlMachine:
         """Apply a new quota, starting with the next request."""
         self._quota_bytes = quota_bytes
         self.write_intent.has_quota = bool(quota_bytes)
+
+
+def _start_unless_ended(deadline: CpuDeadline) -> None:
+    """Start the time limit of a request. Raises StatementError if the request must not run."""
+    if deadline.abandoned_number is not None:  # its batch runs again without it
+        raise abandoned_statement_error(deadline.abandoned_number)
+    if deadline.stopped:  # interrupted, cancelled or revoked while queued
+        raise whole_request_error(SQLITE_INTERRUPT, released_errors.INTERRUPTED, pb.Reason.INTERRUPTED_BY_CLIENT)
+    deadline.start_lazily()
 
 
 def _end_request(statements: StatementRunner, results: Sequence[pb.Result]) -> int:

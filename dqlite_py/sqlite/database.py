@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -80,7 +81,10 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
 MAX_FILE_READ_BYTES: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
+log = logging.getLogger(__name__)
+
 _RETRY_MS: Final = 2
+_NEW_INDEX_RETRY_MS: Final = 1000
 
 
 class BatchOutcome(NamedTuple):
@@ -458,6 +462,8 @@ class Database:
                 assert self._vfs.latest_main_file is not None
                 self._vfs.latest_main_file.xLock(apsw.SQLITE_LOCK_SHARED)
             except apsw.Error as error:
+                log.warning("cannot create a new wal-index yet", extra={"path": self.path, "error": str(error)})
+                apsw.sleep(_NEW_INDEX_RETRY_MS)
                 raise ReadersBusy from error
             index = WalIndex(connection, self.page_size)
             cleanup.pop_all()

@@ -25,7 +25,8 @@ MAX_INLINE_CALLS: Final = 32
 _MAX_WATCHDOG_CHECKS: Final = 2  # the first check can come right after the statement has begun
 # With their numbers of arguments. Each takes quadratic time, which is seconds even for small values.
 _REFUSED_FUNCTIONS: Final = {
-    "instr": 2, "json_patch": 2, "jsonb_patch": 2, "ltrim": 2, "replace": 3, "rtrim": 2, "trim": 2, "unhex": 2,
+    "geopoly_overlap": 2, "geopoly_within": 2, "instr": 2, "json_patch": 2, "jsonb_patch": 2, "ltrim": 2,
+    "replace": 3, "rtrim": 2, "trim": 2, "unhex": 2,
 }  # fmt: skip
 # One step of a full-text or geometric query can take any time.
 _ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")

@@ -321,11 +321,16 @@ class StatementRunner:
             authorizer.end()
             connection.set_progress_handler(None, id=self)
             authorizer.limits.trim_caches(start_bytes if authorizer.call_count != calls_before else None)
-        result.total_changes = authorizer.state.total_changes() - start
-        result.last_insert_rowid = connection.last_insert_rowid()
+        return self._complete(result, start, counts=counts)
+
+    def _complete(self, result: ExecutionResult, start: int, *, counts: bool) -> ExecutionResult:
+        """Add the counters and written tables of a successful statement, before which total_changes() was ``start``."""
+        state = self._authorizer.state
+        result.total_changes = state.total_changes() - start
+        result.last_insert_rowid = self._connection.last_insert_rowid()
         if result.total_changes and not counts:  # as by CREATE VIRTUAL TABLE, or DROP TABLE with foreign keys
-            result.changes = connection.changes()
-            authorizer.state.record_changed_row_count(result.changes)
+            result.changes = self._connection.changes()
+            state.record_changed_row_count(result.changes)
         if result.may_have_written:
             # If the two counts are equal, SQLite has changed only the table that the statement names.
             result.written_tables = self._written_tables(needs_program=result.total_changes != result.rows_affected)
@@ -633,10 +638,9 @@ class StatementRunner:
     def flush_virtual_tables(self) -> None:
         """Make SQLite's virtual tables store their buffered writes, by opening a savepoint. Raises like ``run``."""
         # A user's index on a shadow table can make this as slow as any statement.
-        is_supervised = self._authorizer.has_virtual_tables
-        self._execution = (
-            STATEMENT_SUPERVISOR.start(self._connection, self._deadline, "COMMIT") if is_supervised else None
-        )
+        self._execution = None
+        if self._authorizer.has_virtual_tables:
+            self._execution = STATEMENT_SUPERVISOR.start(self._connection, self._deadline, "COMMIT", self._number)
         try:
             for statement in ("SAVEPOINT ended", "RELEASE ended"):
                 self._connection.execute(statement)

@@ -309,6 +309,13 @@ def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database
     assert database.read(lambda session: looked(session, "SELECT 1")) == [(1,)]
 
 
+@pytest.mark.parametrize("function", ["geopoly_overlap", "geopoly_within", "instr", "json_patch", "trim"])
+def test_a_function_of_quadratic_cost_never_runs_inline(database: Database, function: str) -> None:
+    sql, triangle = f"SELECT {function}(?1, ?1)", ("[[0,0],[1,0],[0,1],[0,0]]",)
+    assert database.read(lambda session: run_direct_query(session, sql, triangle)) is not None
+    assert database.read_inline(lambda session: run_direct_query(session, sql, triangle, is_late=bool)) is None
+
+
 MANY_ROWS = "(WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT * FROM r)"
 
 

@@ -100,8 +100,13 @@ def _copy(servers, database, target, seed):
     if seed % 7 == 1:
         (servers.directory / "shell.db").unlink(missing_ok=True)
         return servers.run_command(seed, "sql", database, text=f".backup shell.db\n.open {target}\n.restore shell.db\n")
-    path = back_up(servers, database, seed, "&vacuum") if seed % 7 == 2 else servers.directory / "backup.db"
-    return restore(servers, target, path, seed)
+    if seed % 7 == 2:
+        try:
+            back_up(servers, database, seed, "&vacuum")
+        except Fault as fault:  # docs/sql.md states that only the plain backup keeps a schema with Python functions
+            if not re.search("no such (function|collation)|unknown function", str(fault)):
+                raise
+    return restore(servers, target, servers.directory / "backup.db", seed)
 
 
 def check_backup_and_restore(servers, database, target, seed):
