@@ -13,7 +13,7 @@ BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 
-.PHONY: help venv libraries demo docs check test test-all release-check lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo docs check test test-all release-check lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen noisy proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
@@ -35,7 +35,8 @@ help:
 	@echo "make mutants        check that a test detects each deliberate bug of tests/mutants"
 	@echo "make surface        list the calls, fields and error texts that no test exercises"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica"
-	@echo "make jepsen         test real servers under faults and noisy neighbours (twenty minutes)"
+	@echo "make jepsen         test real servers under faults (twenty minutes)"
+	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (root; forty minutes)"
 	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
 	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
 	@echo "make profile        profile the leader's CPU time"
@@ -187,7 +188,10 @@ diff: $(DEV)
 
 jepsen: $(JEPSEN)
 	$(BIN)/python -m jepsen matrix --core --seconds $(SECONDS_A_CELL) --report
-	$(BIN)/python -m jepsen noisy || test $$? = 3  # exit code 3 means that it was skipped without root
+
+noisy: $(JEPSEN)
+	$(BIN)/python -m jepsen noisy $(NOISY)
+	$(BIN)/python -m jepsen noisy --second-cluster $(NOISY)
 
 proto: $(DEV)
 	$(BIN)/python proto/generate.py

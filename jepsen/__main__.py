@@ -18,7 +18,7 @@ from jepsen.matrix import PARALLEL, Matrix, all_valid, outcome_line, select_cell
 from jepsen.matrix import summary as table_of
 from jepsen.nemesis import all_nemeses
 from jepsen.nodes.machine import missing_prerequisites
-from jepsen.noisy import sandbox, suite
+from jepsen.noisy import priority, sandbox, suite
 from jepsen.noisy.phases import PHASES
 from jepsen.noisy.report import render
 from jepsen.recheck import recheck
@@ -124,6 +124,14 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
 @click.option("--memory-mb", default=suite.Options.memory_mb, show_default=True, help="Memory per server.")
 @click.option("--disk-mb", default=suite.Options.disk_mb, show_default=True, help="Disk size per server.")
 @click.option("--slow-machine", is_flag=True, help="Lengthen all time limits, and allow timeouts during attacks.")
+@click.option(
+    "--second-cluster",
+    type=priority.parse_weight,
+    is_flag=False,
+    flag_value=priority.IDLE,
+    metavar="[WEIGHT]",
+    help=f"Serve the SQL users from a second cluster with this CPU weight: 1 to 100, or by default {priority.IDLE}.",
+)
 @click.option("--out", "directory", type=click.Path(path_type=Path), default=None)
 def noisy(**fields: object) -> None:
     """Run hostile SQL users beside a Kubernetes-like load, on capped memory and small disks."""

@@ -15,6 +15,8 @@ from jepsen.noisy.pressure import DISK_FULL
 NOSPACE = "etcdserver: mvcc: database space exceeded"
 WRITES = frozenset({"txn", "grant", "revoke", "compact", "login"})
 BETWEEN = "between phases"
+SECOND_CLUSTER = "second_cluster"
+"""The key under which the record of a phase has the observations of the second cluster."""
 OVERLOAD = re.compile(r"deadline.exceeded|timed out|too many requests", re.IGNORECASE)
 """The errors of a correct server that lacks CPU time."""
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
@@ -67,7 +69,21 @@ def check_requests(
 
 def check_servers(records: Sequence[Mapping[str, Any]], memory_bytes: int) -> Result:
     """Require of each phase: no exit, no election, memory below the cap, and recovery."""
-    result = Result("servers", operations=len(records))
+    result = _check_survival("servers", records, memory_bytes)
+    for record in records:
+        before, after = record["leadership"]
+        if any(before.get(name, view) != view for name, view in after.items()):
+            result.add("election", f"{record['phase']}: term and leader were {before}, then {after}")
+    return result
+
+
+def check_second_cluster(records: Sequence[Mapping[str, Any]], memory_bytes: int) -> Result:
+    """Require the same of the second cluster, but allow elections: its leader may get no CPU time."""
+    return _check_survival("second cluster", [record[SECOND_CLUSTER] for record in records], memory_bytes)
+
+
+def _check_survival(checker: str, records: Sequence[Mapping[str, Any]], memory_bytes: int) -> Result:
+    result = Result(checker, operations=len(records))
     for record in records:
         phase = record["phase"]
         for name, member in record["members"].items():
@@ -77,9 +93,6 @@ def check_servers(records: Sequence[Mapping[str, Any]], memory_bytes: int) -> Re
                 result.add("out of memory", f"{phase}: {name} used {member['peak_memory_bytes']} B")
             if member["exit"] is not None:
                 result.add("server exited", f"{phase}: {name} {member['exit']}")
-        before, after = record["leadership"]
-        if any(before.get(name, view) != view for name, view in after.items()):
-            result.add("election", f"{phase}: term and leader were {before}, then {after}")
         if record["recovery_error"] is not None:
             result.add("no recovery", f"{phase}: {record['recovery_error']}")
     return result

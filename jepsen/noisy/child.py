@@ -40,6 +40,11 @@ class Child:
         )
         ledger.add_process(self._process.pid)
 
+    @property
+    def pid(self) -> int:
+        """The id of the client process."""
+        return self._process.pid
+
     def __enter__(self) -> Self:
         return self
 

@@ -257,6 +257,12 @@ class Watch:
         self._thread.join()
 
 
+def store_objects(root: EtcdClient, timeout_s: float) -> None:
+    """Write the load's keys once, so that queries on a cluster without this load have as much to read."""
+    for key in (*PODS, *EVENTS):
+        root.call(rpc.PutRequest(key=key.encode(), value=PADDING.encode()), timeout_s)
+
+
 def unpadded(value: Any) -> Any:
     """Return a copy of a JSON value without the padding. Damaged padding stays, and is noticed."""
     if isinstance(value, dict):

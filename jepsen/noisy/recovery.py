@@ -24,12 +24,11 @@ class NotRecovered(Exception):
     """A step of the recovery still failed at the deadline; the text names it."""
 
 
-def recover(nodes: Sequence[NodeProcess], databases: Mapping[str, str], limit_s: float) -> None:
+def recover(nodes: Sequence[NodeProcess], databases: Mapping[str, str], deadline: float) -> None:
     """Drop the given users' databases, and wait until every member accepts writes again.
 
-    Raises NotRecovered after ``limit_s``.
+    Raises NotRecovered after ``deadline``, which is a value of ``time.monotonic``.
     """
-    deadline = time.monotonic() + limit_s
 
     def retry(step: str, work: Callable[[], object]) -> None:
         while True:

@@ -7,17 +7,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jepsen.history import Event, Operation
-from jepsen.noisy.checks import BETWEEN, is_nospace, phase_finder
-from jepsen.noisy.phases import PHASES, QUIET
+from jepsen.noisy.attacker import NICENESS
+from jepsen.noisy.checks import BETWEEN, SECOND_CLUSTER, is_nospace, phase_finder
+from jepsen.noisy.phases import PHASES, QUIET, TOGETHER
 
 OVERALL = "all attacks"
 P99_AIM = 3.0
 SHOWN_VIOLATIONS = 3
-COLUMNS = "{:<17} {:>4} {:>7} {:>7} {:>5} {:>5} {:>6} {:>7} {:>7} {:>7} {:>6} {:>7} {:>7} {:>7} {:>6} {:>6} {:>9}"
 HEADINGS = (
     "phase,s,p50 ms,p99 ms,p50/q,p99/q,failed,NOSPACE,SQL p50,SQL p99,failed,"
-    "peak MB,free MB,recov s,lag ms,loop %,starved %"
+    "peak MB,free MB,recov s,lag ms,loop %,starved %,servers %,clients %"
 )
+SECOND_HEADINGS = "second cluster,new terms,peak MB,recov s,loop %,starved %,servers %"
+
+Records = Sequence[Mapping[str, Any]]
 
 
 def latencies(operations: Sequence[Operation], events: Sequence[Event]) -> dict[str, Any]:
@@ -64,16 +67,19 @@ def _latency_stats(operations: Sequence[Operation]) -> dict[str, Any]:
 
 
 def render(outcome: Mapping[str, Any]) -> str:
-    """Return the table of phases, the violations and the verdict."""
+    """Return the tables of phases, the conditions of the run, the violations and the verdict."""
     records = outcome["phases"]
-    lines = [COLUMNS.format(*HEADINGS.split(","))]
-    lines += [_row(record["phase"], [record], outcome) for record in records]
+    groups = {record["phase"]: [record] for record in records}
     if records[1:] and OVERALL in outcome["etcd"]:
-        lines.append(_row(OVERALL, records[1:], outcome))
-        ratio = outcome["etcd"][OVERALL]["p99_ratio"]
-        lines.append(f"etcd p99 latency: {ratio} times the quiet value (aim: at most {P99_AIM:g})")
-    lines.append(f"memory cap of {outcome['memory_mb']} MB: {outcome['memory_cap']}")
-    lines.append(f"disks: {outcome['disk_mb']} MB of {outcome['file_system']}")
+        groups[OVERALL] = records[1:]
+    lines = _table(HEADINGS, [_row(name, group, outcome) for name, group in groups.items()])
+    if outcome["second_cluster"]:
+        lines += _table(SECOND_HEADINGS, [_second_row(name, group) for name, group in groups.items()])
+    for name in (TOGETHER, OVERALL):
+        if name in outcome["etcd"]:
+            ratio = outcome["etcd"][name]["p99_ratio"]
+            lines.append(f"etcd p99 latency, {name}: {ratio} times the quiet value (aim: at most {P99_AIM:g})")
+    lines += _conditions(outcome)
     for result in outcome["results"]:
         for kind, count in result["counts"].items():
             lines.append(f"{result['checker']}: {kind} ({count})")
@@ -86,19 +92,56 @@ def render(outcome: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _row(name: str, records: Sequence[Mapping[str, Any]], outcome: Mapping[str, Any]) -> str:
+def _conditions(outcome: Mapping[str, Any]) -> list[str]:
+    weight = outcome["second_cluster"]
+    place = f"a second cluster with CPUWeight={weight}, on the same disks" if weight else "Kubernetes' cluster"
+    return [
+        f"SQL users: on {place}",
+        f"clients: they share the servers' {outcome['cores']} cores, and the latencies include that competition",
+        f"attackers: at nice {NICENESS}, with one cluster as with two; a second cluster's weight does not cover them",
+        f"memory cap of {outcome['memory_mb']} MB: {outcome['memory_cap']}",
+        f"disks: {outcome['disk_mb']} MB of {outcome['file_system']}",
+    ]
+
+
+def _table(headings: str, rows: Sequence[Sequence[object]]) -> list[str]:
+    texts = [headings.split(","), *(["-" if cell is None else str(cell) for cell in row] for row in rows)]
+    first, *widths = (max(map(len, column)) for column in zip(*texts, strict=True))
+    return ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in texts]
+
+
+def _row(name: str, records: Records, outcome: Mapping[str, Any]) -> list[object]:
     etcd, tenant = outcome["etcd"].get(name, {}), outcome["tenant"].get(name, {})
-    members = [member for record in records for member in record["members"].values()]
-    cells = [
+    return [
         name,
         round(sum(record["seconds"] for record in records)),
         *map(etcd.get, ("p50_ms", "p99_ms", "p50_ratio", "p99_ratio", "failed", "nospace")),
         *map(tenant.get, ("p50_ms", "p99_ms", "failed")),
-        max(member["peak_memory_bytes"] for member in members) // 10**6,
-        min(member["min_free_bytes"] for member in members) // 10**6,
-        max(record["recovery_s"] for record in records),
+        max(_of_members(records, "peak_memory_bytes")) // 10**6,
+        min(_of_members(records, "min_free_bytes")) // 10**6,
+        *_highest(records, "recovery_s"),
         round(max(record["scheduler_lag_ms"] for record in records)),
-        max(record["loop_running_percent"] for record in records),
-        max(record["loop_starved_percent"] for record in records),
+        *_highest(records, "loop_running_percent", "loop_starved_percent", "cpu_percent", "clients_cpu_percent"),
     ]
-    return COLUMNS.format(*("-" if cell is None else cell for cell in cells))
+
+
+def _second_row(name: str, phase_records: Records) -> list[object]:
+    records = [record[SECOND_CLUSTER] for record in phase_records]
+    return [
+        name,
+        sum(_new_terms(*record["leadership"]) for record in records),
+        max(_of_members(records, "peak_memory_bytes")) // 10**6,
+        *_highest(records, "recovery_s", "loop_running_percent", "loop_starved_percent", "cpu_percent"),
+    ]
+
+
+def _new_terms(before: Mapping[str, Sequence[int]], after: Mapping[str, Sequence[int]]) -> int:
+    return max((after[name][0] - before[name][0] for name in before.keys() & after.keys()), default=0)
+
+
+def _of_members(records: Records, field: str) -> list[int]:
+    return [member[field] for record in records for member in record["members"].values()]
+
+
+def _highest(records: Records, *fields: str) -> list[float]:
+    return [max(record[field] for record in records) for field in fields]

@@ -19,6 +19,8 @@ from jepsen.run import CannotRun
 
 UNSHARE = ("unshare", "--mount", "--net")
 ENTERED = "JEPSEN_SANDBOX_PID"
+SECOND_PREFIX = "sql-"
+SECOND_PORT_OFFSET = 100
 
 
 def unavailable() -> str | None:
@@ -44,10 +46,17 @@ def enter(command: Sequence[str]) -> None:
 
 
 class PrivateLoopback:
-    """The part of ``Network`` that a cluster without network faults needs."""
+    """The part of ``Network`` that a cluster without network faults needs.
+
+    The members of a second cluster have the hosts of the first, with other names and ports.
+    """
+
+    def __init__(self, *, is_second: bool) -> None:
+        self._prefix, self._port_offset = (SECOND_PREFIX, SECOND_PORT_OFFSET) if is_second else ("", 0)
 
     def place(self, name: str, number: int, directory: Path) -> Address:
-        return Address(name, directory, CLIENT_PORT, PEER_PORT, PEER_PORT, METRICS_PORT, f"127.0.0.{10 + number}")
+        client, peer, metrics = (port + self._port_offset for port in (CLIENT_PORT, PEER_PORT, METRICS_PORT))
+        return Address(self._prefix + name, directory, client, peer, peer, metrics, f"127.0.0.{10 + number}")
 
     def watch_processes(self, pids: Callable[[], dict[str, int]]) -> None:
         """Do nothing: there is no proxy that has to identify the members."""

@@ -1,4 +1,4 @@
-"""One run of the suite: set up the cluster, run the phases, and check what was recorded."""
+"""One run of the suite: set up the clusters, run the phases, and check what was recorded."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -27,8 +27,10 @@ from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import SERVER_OPTIONS, find_product
 from jepsen.noisy import accounts, checks, phases
 from jepsen.noisy.child import RESPONSE_TIMEOUT_S, Child, ChildFailed
+from jepsen.noisy.cpu_usage import CpuMeter
+from jepsen.noisy.kubernetes import store_objects
 from jepsen.noisy.load import FINISH
-from jepsen.noisy.machines import Machine, observed
+from jepsen.noisy.machines import Disk, Server, observed
 from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.recovery import RECOVERY_LIMIT_S, NotRecovered, recover
 from jepsen.noisy.report import latencies
@@ -54,6 +56,9 @@ class Options:
 
     With ``slow_machine``, the verdict does not depend on how much CPU time the run gets: all time
     limits are longer, and requests may fail from overload during an attack.
+
+    ``second_cluster`` is the CPU weight of a second cluster on the same machines, which then serves
+    all SQL users. With None, they share Kubernetes' cluster.
     """
 
     phases: tuple[str, ...] = ()
@@ -65,6 +70,7 @@ class Options:
     disk_mb: int = 800
     directory: Path | None = None
     slow_machine: bool = False
+    second_cluster: str | None = None
 
     @property
     def time_factor(self) -> int:
@@ -74,7 +80,7 @@ class Options:
 
 def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]:
     """Run the suite inside the sandbox, and return the outcome that it also writes to a file."""
-    title = f"{options.product}-{options.seed}"
+    title = f"{options.product}-{options.seed}{'-second-cluster' if options.second_cluster else ''}"
     directory = options.directory or results_directory() / "noisy" / title
     directory.mkdir(parents=True, exist_ok=True)
     for name in (OUTCOME_FILE, *(f"{load}.jsonl" for load in LOADS)):
@@ -99,83 +105,109 @@ class Suite:
         self._directory = directory
         self._ledger = ledger
         self._progress = progress
-        self._machines: list[Machine] = []
+        self._disks: dict[str, Disk] = {}  # by host
+        self._clusters: list[list[Server]] = []  # Kubernetes uses the first, and the SQL users the last
         self._loads: list[Child] = []
         self._records: list[dict[str, Any]] = []
         self._errors: list[str] = []
 
     @property
-    def _nodes(self) -> list[NodeProcess]:
-        return [machine.node for machine in self._machines]
+    def _servers(self) -> list[Server]:
+        return [server for cluster in self._clusters for server in cluster]
+
+    @property
+    def _sql_nodes(self) -> list[NodeProcess]:
+        return _nodes(self._clusters[-1])
 
     def run(self) -> None:
         """Start the servers and the loads, run the phases, and stop everything."""
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
         self._ledger.add("folders", str(members))
-        server = find_product(self._options.product, together=True)
-        parts = server, PrivateLoopback(), self._ledger, members
-        # The server lengthens its default election timeout under overload, but not an explicit one.
-        settings = replace(SERVER_OPTIONS, election_ms=SLOW_MACHINE_ELECTION_MS if self._options.slow_machine else None)
-        with Cluster(*parts, options=settings, prepare=self._prepare) as cluster:
+        with ExitStack() as stack:
             try:
-                cluster.start(MEMBERS)
-                accounts.set_up(cluster.wait_leader().client)
-                with observed(self._machines), ExitStack() as stack:
-                    self._start_loads(stack)
-                    stack.callback(self._finish_loads)
+                stack.enter_context(self._cluster(members / "first", None))
+                if weight := self._options.second_cluster:
+                    stack.enter_context(self._cluster(members / "second", weight))
+                    store_objects(self._sql_nodes[0].client, accounts.TIMEOUT_S)
+                with observed(self._servers), ExitStack() as loads:
+                    self._start_loads(loads)
+                    loads.callback(self._finish_loads)
                     self._run_phases()
             except (NotReady, RpcFailed, ChildFailed) as error:
                 self._errors.append(f"{type(error).__name__}: {error}")
-            for log in copy_logs(cluster, self._directory):
-                self._errors.append(f"{log} contains a traceback")
 
-    def _prepare(self, node: NodeProcess) -> None:
-        sizes = self._options.memory_mb * 10**6, self._options.disk_mb * 10**6
-        self._machines.append(Machine(node, *sizes, self._ledger))
+    @contextmanager
+    def _cluster(self, directory: Path, cpu_weight: str | None) -> Iterator[None]:
+        """Run a cluster with the suite's accounts, and keep its logs even if it does not start."""
+        servers: list[Server] = []
+        network = PrivateLoopback(is_second=bool(self._clusters))
+        self._clusters.append(servers)
+
+        def prepare(node: NodeProcess) -> None:
+            servers.append(Server(node, self._disk_of(node), self._options.memory_mb * 10**6, cpu_weight, self._ledger))
+
+        parts = find_product(self._options.product, together=True), network, self._ledger, directory
+        # The server lengthens its default election timeout under overload, but not an explicit one.
+        settings = replace(SERVER_OPTIONS, election_ms=SLOW_MACHINE_ELECTION_MS if self._options.slow_machine else None)
+        with Cluster(*parts, options=settings, prepare=prepare) as cluster:
+            try:
+                cluster.start(MEMBERS)
+                accounts.set_up(cluster.wait_leader().client)
+                yield
+            finally:
+                self._errors += [f"{log} contains a traceback" for log in copy_logs(cluster, self._directory)]
+
+    def _disk_of(self, node: NodeProcess) -> Disk:
+        """Return the disk of a node's machine, which is mounted for the machine's first node."""
+        host = node.address.host
+        if host not in self._disks:
+            self._disks[host] = Disk(node.address.directory / "disk", self._options.disk_mb * 10**6, self._ledger)
+        return self._disks[host]
 
     def _child(self, module: str) -> Child:
         return Child(module, self._ledger, RESPONSE_TIMEOUT_S * self._options.time_factor)
 
     def _start_loads(self, stack: ExitStack) -> None:
-        members = {
-            node.name: {"client": node.address.client, "metrics": f"{node.address.host}:{node.address.metrics_port}"}
-            for node in self._nodes
-        }
         self._loads = [stack.enter_context(self._child(name)) for name in LOADS]
         rates = self._options.rate_per_s, TENANT_RATE_PER_S
-        for name, load, rate_per_s in zip(LOADS, self._loads, rates, strict=True):
+        targets = _nodes(self._clusters[0]), self._sql_nodes
+        for name, load, rate_per_s, nodes in zip(LOADS, self._loads, rates, targets, strict=True):
             history = str(self._directory / f"{name}.jsonl")
-            config = {"members": members, "history": history, "rate_per_s": rate_per_s}
+            config = {"members": _addresses(nodes), "history": history, "rate_per_s": rate_per_s}
             load.call({**config, "seed": self._options.seed, "time_factor": self._options.time_factor})
 
     def _run_phases(self) -> None:
-        leadership = self._leadership()
+        leaderships = [self._leadership(cluster) for cluster in self._clusters]
         for phase in (phases.QUIET, *phases.schedule(self._options.phases, self._options.seed)):
             self._progress(phase)
-            record = self._run_phase(phase)
-            record["leadership"] = leadership, (leadership := self._leadership())
-            record["members"] = {each.node.name: _member(each) for each in self._machines}
-            self._records.append(record)
-            if record["recovery_error"] is not None or not self._all_run():
+            record, observations = self._run_phase(phase)
+            before, leaderships = leaderships, [self._leadership(cluster) for cluster in self._clusters]
+            for cluster, observation, *views in zip(self._clusters, observations, before, leaderships, strict=True):
+                members = {server.node.name: server.end_period() for server in cluster}
+                observation.update(phase=phase, leadership=views, members=members)
+            second = {checks.SECOND_CLUSTER: observations[1]} if self._options.second_cluster else {}
+            self._records.append(observations[0] | record | second)
+            if not _have_recovered(observations) or not self._all_run():
                 break
 
     def _finish_loads(self) -> None:
         """Let the loads read the final state and complete their histories."""
         for load in self._loads:
             load.call(FINISH)
-        self._errors += [f"{node.name} is not running at the end" for node in self._nodes if not node.running]
+        self._errors += [f"{node.name} is not running at the end" for node in _nodes(self._servers) if not node.running]
 
-    def _run_phase(self, phase: str) -> dict[str, Any]:
-        """Attack, then recover; return what was observed."""
-        record: dict[str, Any] = {"phase": phase, "missing": [], "recovery_error": None}
+    def _run_phase(self, phase: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+        """Attack, then recover; return what was observed of the clients, and of each cluster."""
+        record: dict[str, Any] = {"missing": []}
         databases = {} if phase == phases.QUIET else phases.written_databases(phase)
         with ExitStack() as stack:
             for database in databases:
-                accounts.create_database(self._nodes[0].client, database, phases.SCHEMA)
+                accounts.create_database(self._sql_nodes[0].client, database, phases.SCHEMA)
             attackers = self._start_attackers(phase, stack)
             self._announce("start", phase)
             began_s = time.monotonic()
-            loop_times_s = [machine.event_loop_times_s() for machine in self._machines]
+            meters = [CpuMeter([server.node.pid for server in cluster]) for cluster in self._clusters]
+            clients_meter = CpuMeter([child.pid for child in (*self._loads, *attackers)])
             if phase == phases.QUIET:
                 time.sleep(2 * self._options.phase_s)
             else:
@@ -184,29 +216,33 @@ class Suite:
                 except ChildFailed as error:
                     record["missing"] = [str(error)]
             record["seconds"] = round(time.monotonic() - began_s, 1)
-            record |= self._event_loop_shares(loop_times_s, time.monotonic() - began_s)
+            record["clients_cpu_percent"] = clients_meter.percentages()["cpu_percent"]
+            usages = [meter.percentages() for meter in meters]
             record["scheduler_lag_ms"] = self._announce("stop", phase)
-        began_s = time.monotonic()
-        for machine in self._machines:
-            machine.delete_filler()
-        try:
-            recover(self._nodes, databases, RECOVERY_LIMIT_S * self._options.time_factor)
-        except NotRecovered as error:
-            record["recovery_error"] = str(error)
-        record["recovery_s"] = round(time.monotonic() - began_s, 1)
-        if record["recovery_error"] is None:
+        recoveries = self._recover(databases)
+        if _have_recovered(recoveries):
             self._announce("recovered", phase)
             time.sleep(SETTLE_S)
-        return record
+        return record, [recovery | usage for recovery, usage in zip(recoveries, usages, strict=True)]
 
-    def _event_loop_shares(self, before: list[tuple[float, float]], seconds: float) -> dict[str, int]:
-        """Return the highest shares of a period in which an event loop ran or waited for a CPU."""
-        after = [machine.event_loop_times_s() for machine in self._machines]
-        pairs = list(zip(before, after, strict=True))
-        return {
-            name: round(100 * max(0.0, *(new[index] - old[index] for old, new in pairs)) / seconds)
-            for index, name in enumerate(("loop_running_percent", "loop_starved_percent"))
-        }
+    def _recover(self, databases: Mapping[str, str]) -> list[dict[str, Any]]:
+        """Recover all clusters within one time limit, and return the result for each.
+
+        The SQL users' cluster recovers first, because their databases may fill the shared disks.
+        """
+        began_s = time.monotonic()
+        deadline = began_s + RECOVERY_LIMIT_S * self._options.time_factor
+        for disk in self._disks.values():
+            disk.delete_filler()
+        results: list[dict[str, Any]] = []
+        for cluster in reversed(self._clusters):
+            failure = None
+            try:
+                recover(_nodes(cluster), databases if cluster is self._clusters[-1] else {}, deadline)
+            except NotRecovered as error:
+                failure = str(error)
+            results.insert(0, {"recovery_error": failure, "recovery_s": round(time.monotonic() - began_s, 1)})
+        return results
 
     def _start_attackers(self, phase: str, stack: ExitStack) -> list[Child]:
         """Start one process for the statements and one for each flood, so that none waits."""
@@ -214,7 +250,7 @@ class Suite:
             return []
         roles = [phase, *([phases.CONNECTIONS, phases.LOGINS] if phase == phases.TOGETHER else [])]
         attackers = [stack.enter_context(self._child("attacker")) for _ in roles]
-        addresses = [node.address.client for node in self._nodes]
+        addresses = [node.address.client for node in self._sql_nodes]
         for role, attacker in zip(roles, attackers, strict=True):
             attacker.call({"phase": role, "addresses": addresses, "seed": self._options.seed})
         return attackers
@@ -226,8 +262,8 @@ class Suite:
         if phase == phases.TOGETHER:
             # The statements need free space at first, or they would all be refused at once.
             self._wait(1.5 * self._options.phase_s)
-        for machine in self._machines:
-            machine.is_filling = phases.FILL_BY_PROGRAM in phases.parts(phase)
+        for disk in self._disks.values():
+            disk.is_filling = phases.FILL_BY_PROGRAM in phases.parts(phase)
         deadline = time.monotonic() + EXTENSION_S * self._options.time_factor
         while self._observe(phase, attackers)["missing"] and time.monotonic() < deadline:
             if not self._wait(POLL_S):
@@ -237,7 +273,7 @@ class Suite:
 
     def _observe(self, phase: str, attackers: list[Child]) -> dict[str, Any]:
         tallies = {name: tally for each in attackers for name, tally in each.call("report").items()}
-        free = [machine.sample().min_free_bytes for machine in self._machines]
+        free = [server.sample().min_free_bytes for server in self._clusters[-1]]
         missing = missing_pressure(phase, tallies, free, self._options.disk_mb * 10**6)
         return {"attacks": tallies, "missing": missing}
 
@@ -249,16 +285,16 @@ class Suite:
         return self._all_run()
 
     def _all_run(self) -> bool:
-        return all(node.running for node in self._nodes)
+        return all(server.node.running for server in self._servers)
 
     def _announce(self, event: str, phase: str) -> float:
         """Mark an event in the histories; return the schedulers' lag since the last one in ms."""
         return round(max(load.call([event, phase]) for load in self._loads), 1)
 
-    def _leadership(self) -> dict[str, list[int]]:
+    def _leadership(self, cluster: Sequence[Server]) -> dict[str, list[int]]:
         """Return the term and the leader according to each running member."""
         views = {}
-        for node in self._nodes:
+        for node in _nodes(cluster):
             try:
                 status = node.client.call(rpc.StatusRequest(), accounts.TIMEOUT_S)
             except RpcFailed as error:
@@ -280,6 +316,8 @@ class Suite:
             check_sets([operation for operation in tenant if operation.f != "lookup"]),
             checks.check_pressure(self._records),
         ]
+        if self._options.second_cluster:
+            checked.append(checks.check_second_cluster(self._records, self._options.memory_mb * 10**6))
         results = [result.to_json() for result in checked]
         return {
             **asdict(self._options),
@@ -287,9 +325,10 @@ class Suite:
             "verdict": verdict(results, self._errors, []),
             "commit": last_commit(),
             "machine": describe_machine(),
+            "cores": len(os.sched_getaffinity(0)),
             "load_average": round(os.getloadavg()[0], 1),
-            "memory_cap": "; ".join(sorted({machine.cap for machine in self._machines})),
-            "file_system": ", ".join(sorted({machine.file_system for machine in self._machines})),
+            "memory_cap": "; ".join(sorted({server.cap for server in self._servers})),
+            "file_system": ", ".join(sorted({disk.file_system for disk in self._disks.values()})),
             "errors": self._errors,
             "results": results,
             "etcd": latencies(etcd, etcd_events),
@@ -303,14 +342,16 @@ class Suite:
         return []
 
 
-def _member(machine: Machine) -> dict[str, Any]:
-    """Return what happened on a machine since the last call."""
-    usage, node = machine.sample(), machine.node
-    machine.reset()
-    last_line = node.log_tail().strip().rpartition("\n")[2]
+def _nodes(servers: Sequence[Server]) -> list[NodeProcess]:
+    return [server.node for server in servers]
+
+
+def _addresses(nodes: Sequence[NodeProcess]) -> dict[str, dict[str, str]]:
     return {
-        **asdict(usage),
-        "is_capped": machine.cgroup is not None,
-        "oom_kills": machine.cgroup.oom_kills() if machine.cgroup else 0,
-        "exit": None if node.running else f"ended with {node.exit_code}; last log line: {last_line}",
+        node.name: {"client": node.address.client, "metrics": f"{node.address.host}:{node.address.metrics_port}"}
+        for node in nodes
     }
+
+
+def _have_recovered(observations: Sequence[Mapping[str, Any]]) -> bool:
+    return all(observation["recovery_error"] is None for observation in observations)

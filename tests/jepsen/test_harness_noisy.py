@@ -1,4 +1,4 @@
-"""The noisy-neighbour suite on real servers: a short run, a full run, and the control."""
+"""The noisy-neighbour suite on real servers: short runs, full runs, and the control."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
-from harness import REPOSITORY, released
+from harness import REPOSITORY, cgroups, released
 from jepsen.noisy import sandbox
+from jepsen.noisy.accounts import READER, TENANT, WRITERS
+from jepsen.noisy.checks import SECOND_CLUSTER
 from jepsen.noisy.phases import PHASES, QUIET
 from jepsen.run import OUTCOME_FILE
 from tests.kit.requirements import Requirement, requires
@@ -22,6 +24,20 @@ pytestmark = pytest.mark.process
 
 SEED = 1
 SHORT = ("--seconds=1", "--rate=30", "--disk-mb=300")
+CHECKERS = {"servers", "etcd requests", "watch", "set-full", "pressure"}
+# The attacks run hundreds of threads, which would starve concurrent tests on every CPU.
+ONE_CPU = ("taskset", "--cpu-list", str(max(os.sched_getaffinity(0))))
+
+
+def why_no_cpu_cgroups() -> str:
+    try:
+        _, parent = cgroups.parent_cgroup(cgroups.CGROUP_ROOT, cgroups.OWN_CGROUPS.read_text())
+    except (cgroups.NoCgroup, OSError) as reason:
+        return str(reason)
+    return "" if os.access(parent, os.W_OK) else f"{parent} is not writable"
+
+
+CPU_CGROUPS = Requirement("cgroups", why_no_cpu_cgroups)
 
 
 def run_suite(directory: Path, *flags: str, launcher: Sequence[str] = ()) -> tuple[int, dict[str, Any]]:
@@ -38,16 +54,30 @@ def run_suite(directory: Path, *flags: str, launcher: Sequence[str] = ()) -> tup
 @pytest.mark.timeout(1800)
 def test_etcd_requests_succeed_beside_all_attacks_and_on_full_disks(tmp_path: Path) -> None:
     """Requests may time out during an attack, which the long test below does not allow."""
-    # The attacks run hundreds of threads, which would starve concurrent tests on every CPU.
-    one_cpu = ["taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))]
     phases = "--phase=fill-by-inserts", "--phase=together"
-    code, outcome = run_suite(tmp_path, *SHORT, *phases, "--slow-machine", launcher=one_cpu)
+    code, outcome = run_suite(tmp_path, *SHORT, *phases, "--slow-machine", launcher=ONE_CPU)
     assert (code, outcome["verdict"]) == (0, "valid")
     assert [record["phase"] for record in outcome["phases"]] == [QUIET, "fill-by-inserts", "together"]
-    checkers = {result["checker"] for result in outcome["results"] if result["operations"]}
-    assert checkers == {"servers", "etcd requests", "watch", "set-full", "pressure"}
+    assert {result["checker"] for result in outcome["results"] if result["operations"]} == CHECKERS
     together = outcome["etcd"]["together"]
     assert together["requests"] - together["failed"] > 30
+
+
+@pytest.mark.requires(CPU_CGROUPS)
+@pytest.mark.timeout(1800)
+def test_a_second_cluster_takes_the_attacks_and_shares_the_disks(tmp_path: Path) -> None:
+    """The weight is not ``idle``, with which concurrent tests could starve the second cluster."""
+    flags = "--second-cluster=50", "--phase=etcd-queries", "--phase=fill-by-inserts", "--disk-mb=500"
+    code, outcome = run_suite(tmp_path, *SHORT, *flags, "--slow-machine", launcher=ONE_CPU)
+    assert (code, outcome["verdict"]) == (0, "valid")
+    assert {result["checker"] for result in outcome["results"] if result["operations"]} == {*CHECKERS, "second cluster"}
+    (filling,) = (record for record in outcome["phases"] if record["phase"] == "fill-by-inserts")
+    assert list(filling[SECOND_CLUSTER]["members"]) == ["sql-n1", "sql-n2", "sql-n3"]
+    assert min(member["min_free_bytes"] for member in filling["members"].values()) < 150 * 10**6
+    for user in (*WRITERS, READER, TENANT):
+        login = f"event=login outcome=ok user={user} "
+        logs = {log.name.partition("n")[0] for log in tmp_path.glob("*.log.*") if login in log.read_text()}
+        assert logs == {sandbox.SECOND_PREFIX}
 
 
 @pytest.mark.long

@@ -15,10 +15,19 @@ import pytest
 from harness import cgroups, memory
 from harness.ledger import ResourceLedger
 from jepsen.history import FAIL, OK, HistoryWriter, pair_events
-from jepsen.noisy import phases
-from jepsen.noisy.checks import COMPACTED, NOSPACE, check_pressure, check_requests, check_servers
+from jepsen.noisy import phases, priority
+from jepsen.noisy.checks import (
+    COMPACTED,
+    NOSPACE,
+    SECOND_CLUSTER,
+    check_pressure,
+    check_requests,
+    check_second_cluster,
+    check_servers,
+)
 from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.report import OVERALL, latencies
+from jepsen.run import CannotRun
 from tests.kit.requirements import requires, unavailable
 
 MB = 10**6
@@ -140,6 +149,7 @@ def record(member: dict[str, Any], **fields: Any) -> dict[str, Any]:
 )
 def test_each_fault_of_a_server_is_a_violation(observed: dict[str, Any], kinds: set[str]) -> None:
     assert check_servers([observed], 512 * MB).kinds() == kinds
+    assert check_second_cluster([record({}) | {SECOND_CLUSTER: observed}], 512 * MB).kinds() == kinds - {"election"}
 
 
 @pytest.mark.parametrize(
@@ -217,6 +227,52 @@ def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
         with pytest.raises(cgroups.NoCgroup, match="does not enable the memory controller"):
             cgroups.MemoryCgroup("n1", 512 * MB, ledger)
     assert (tmp_path / "cgroup.subtree_control").read_text() == controllers
+
+
+@pytest.fixture
+def fake_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ResourceLedger:
+    """Make ``tmp_path`` the root of the cgroups, with this process's memberships in the file ``own``."""
+    for controller in ("cpu", "memory"):
+        (tmp_path / controller).mkdir()
+    (tmp_path / "cgroup.subtree_control").write_text("cpu memory")
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(cgroups, "_has_swap", lambda: False)
+    return ResourceLedger(0, tmp_path / "ledger.json")
+
+
+@pytest.mark.parametrize(
+    ("memberships", "weight", "joined", "file", "value"),
+    [
+        ("2:memory:/\n1:cpu:/", "idle", ["memory/n1", "cpu/n1-cpu"], "cpu.idle", "1"),
+        ("2:memory:/\n1:cpu:/", "1", ["memory/n1", "cpu/n1-cpu"], "cpu.shares", "10"),
+        ("0::/", "idle", ["n1"], "cpu.idle", "1"),
+        ("0::/", "1", ["n1"], "cpu.weight", "1"),
+    ],
+)
+def test_a_server_of_the_second_cluster_has_a_cpu_weight_and_keeps_its_memory_cap(
+    *, memberships: str, weight: str, joined: list[str], file: str, value: str, fake_cgroups: ResourceLedger
+) -> None:
+    cgroups.OWN_CGROUPS.write_text(memberships)
+    capped = cgroups.MemoryCgroup("n1", 512 * MB, fake_cgroups)
+    launcher = priority.weighted_launcher("n1-cpu", weight, capped, fake_cgroups)
+    root = cgroups.CGROUP_ROOT
+    subprocess.run([*launcher, "true"], check=True)
+    assert {path.parent for path in root.rglob("cgroup.procs")} == {root / name for name in joined}
+    assert (root / joined[-1] / file).read_text() == value
+
+
+def test_a_second_cluster_does_not_run_without_its_cpu_weight(fake_cgroups: ResourceLedger) -> None:
+    cgroups.OWN_CGROUPS.write_text("0::/")
+    (cgroups.CGROUP_ROOT / "cgroup.subtree_control").write_text("memory")
+    with pytest.raises(CannotRun, match="cpu controller"):
+        priority.weighted_launcher("n1-cpu", "idle", None, fake_cgroups)
+
+
+@pytest.mark.parametrize("weight", ["", "0", "101", "low"])
+def test_an_invalid_cpu_weight_is_refused(weight: str) -> None:
+    with pytest.raises(ValueError, match=f"'{weight}'"):
+        priority.parse_weight(weight)
 
 
 def test_peak_memory_includes_a_spike_that_is_over() -> None:

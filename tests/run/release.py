@@ -24,7 +24,7 @@ DIRECTORY: Final = Path("build/release-check")
 GENERATED: Final = ("bench/results/",)  # the checks add reports here, which must not restart the run
 MAKE_TARGETS: Final = (
     *("lint", "docs", "lowest", "mutants", "surface", "coverage", "sim", "diff", "alchemy", "django"),
-    *("jepsen", "k3s", "kubernetes", "soak", "bench", "bench-sql"),
+    *("jepsen", "noisy", "k3s", "kubernetes", "soak", "bench", "bench-sql"),
 )
 # With --long, some quick tests also do more, so the quick tests run here too.
 LONG_PYTEST: Final = (
