@@ -97,7 +97,7 @@ def _conditions(outcome: Mapping[str, Any]) -> list[str]:
     place = f"a second cluster with CPUWeight={weight}, on the same disks" if weight else "Kubernetes' cluster"
     return [
         f"SQL users: on {place}",
-        f"clients: they share the servers' {outcome['cores']} cores, and the latencies include that competition",
+        f"clients: they share the servers' cores ({outcome['cores']}), and the latencies include that competition",
         f"attackers: at nice {NICENESS}, with one cluster as with two; a second cluster's weight does not cover them",
         f"memory cap of {outcome['memory_mb']} MB: {outcome['memory_cap']}",
         f"disks: {outcome['disk_mb']} MB of {outcome['file_system']}",
