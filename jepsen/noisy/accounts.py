@@ -22,6 +22,8 @@ WRITERS = ("ann", "bob")
 """Hostile users, each of which may write the databases whose names start with its own."""
 READER = "cy"
 """A hostile user that may only read: the archive, and Kubernetes' keys."""
+LONG_CALLERS = ("dee", "eve", "fay")
+"""Hostile users whose function calls outlast their phase, and can get all their later statements refused."""
 GUEST = "guest"
 """A hostile user without any rights."""
 ARCHIVE = "archive"
@@ -35,6 +37,7 @@ PREFIXES = {
     TENANT: {DATABASES + TENANT: auth.Permission.READWRITE},
     READER: {DATABASES + ARCHIVE: auth.Permission.READ, REGISTRY: auth.Permission.READ},
     GUEST: {},
+    **{name: {DATABASES + ARCHIVE: auth.Permission.READ} for name in LONG_CALLERS},
     **{
         name: {DATABASES + name: auth.Permission.READWRITE, DATABASES + ARCHIVE: auth.Permission.READ}
         for name in WRITERS
@@ -63,7 +66,7 @@ def set_up(root: EtcdClient) -> None:
     ]
     for name, prefixes in PREFIXES.items():
         requests.append(rpc.AuthUserAddRequest(name=name, password=PASSWORD))
-        if name in (*WRITERS, READER, TENANT):
+        if name in (*WRITERS, *LONG_CALLERS, READER, TENANT):
             requests.append(rpc.AuthUserChangePasswordRequest(name=name, hashedPassword=cheap_hash))
         if prefixes:
             requests.append(rpc.AuthRoleAddRequest(name=name))

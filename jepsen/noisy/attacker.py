@@ -18,7 +18,7 @@ from typing import Any
 
 from harness.etcd_client import Login
 from jepsen.noisy import floods, phases, sessions
-from jepsen.noisy.accounts import GUEST, PASSWORD, READER, TIMEOUT_S, WRITERS, etcd_client
+from jepsen.noisy.accounts import GUEST, LONG_CALLERS, PASSWORD, READER, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.child import messages, respond
 from jepsen.noisy.pressure import UNDELIVERED
 from jepsen.noisy.senders import SENDERS, Send, Target
@@ -62,7 +62,7 @@ class RequestLoop:
 def statement_senders(phase: str, addresses: Sequence[str], random: Random) -> Iterator[tuple[str, Send]]:
     """Yield a named sender for each attack, transport and member; users take turns."""
     with closing(etcd_client(addresses[0])) as client:
-        users = (*WRITERS, READER, GUEST)
+        users = (*WRITERS, *LONG_CALLERS, READER, GUEST)
         tokens = {user: client.log_in(Login(user, PASSWORD), TIMEOUT_S) for user in users}
     for attack in phases.attacks(phase):
         turn = random.randrange(len(attack.users))

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from jepsen.noisy.accounts import ARCHIVE, GUEST, READER, WRITERS, counter
+from jepsen.noisy.accounts import ARCHIVE, GUEST, LONG_CALLERS, READER, WRITERS, counter
 
 QUIET = "quiet"
 TOGETHER = "together"
+LONG_FUNCTIONS = "long-functions"
 CONNECTIONS = "connections"
 LOGINS = "logins"
 FILL_BY_INSERTS = "fill-by-inserts"
@@ -89,11 +90,11 @@ ATTACKS: dict[str, Sequence[Attack]] = {
         Attack("recursive count", _COUNT, endless=True),
         Attack("cross join", "SELECT count(*) FROM document, document b, document c", endless=True),
     ],
-    "long-functions": [
-        Attack("instr", f"SELECT instr({_text(4_000_000)}, {_text(2_000_000)} || 'b')"),
-        Attack("replace", f"SELECT length(replace({_text(4_000_000)}, {_text(999_999)}||'b', ''))"),
-        Attack("trim", f"SELECT trim({_text(1_000_000)}, printf('%.*c', 100000, 'b') || 'a')"),
-        Attack("like", f"SELECT {_text(4_000_000)} LIKE '%' || {_text(40_000)} || 'b'"),
+    LONG_FUNCTIONS: [
+        Attack("instr", f"SELECT instr({_text(4_000_000)}, {_text(2_000_000)} || 'b')", LONG_CALLERS),
+        Attack("replace", f"SELECT length(replace({_text(4_000_000)}, {_text(999_999)}||'b', ''))", LONG_CALLERS),
+        Attack("trim", f"SELECT trim({_text(1_000_000)}, printf('%.*c', 100000, 'b') || 'a')", LONG_CALLERS),
+        Attack("like", f"SELECT {_text(4_000_000)} LIKE '%' || {_text(40_000)} || 'b'", LONG_CALLERS),
     ],
     "sorts": [
         Attack("sort", f"{counter()} SELECT randomblob(1000) FROM c ORDER BY 1", endless=True),
@@ -175,7 +176,10 @@ def written_databases(phase: str) -> dict[str, str]:
 
 
 def schedule(selected: Sequence[str], seed: int) -> list[str]:
-    """Return the selected phases, by default all, in seeded order with ``together`` last."""
+    """Return the selected phases, by default all, in seeded order.
+
+    ``long-functions`` and ``together`` come last, because their calls keep using CPU time after the phase.
+    """
     order = [phase for phase in PHASES if phase in selected or not selected]
     Random(seed).shuffle(order)
-    return sorted(order, key=lambda phase: phase == TOGETHER)
+    return sorted(order, key=lambda phase: (phase == TOGETHER, phase == LONG_FUNCTIONS))

@@ -162,6 +162,10 @@ def test_each_fault_of_a_server_is_a_violation(observed: dict[str, Any], kinds: 
         ("sorts", {'near "x": syntax error': 9}, 2.0, 500 * MB, False),
         ("sorts", {"HTTP 403: permission denied": 9}, 2.0, 500 * MB, False),
         ("sorts", {"ConnectionRefusedError": 9}, 0.1, 500 * MB, False),
+        ("long-functions", {}, 2.0, 500 * MB, True),
+        ("long-functions", {"interrupted: the statement took too long": 1}, 30.0, 500 * MB, True),
+        ("many-parameters", {"interrupted: the statement took too long": 1}, 30.0, 500 * MB, True),
+        ("many-parameters", {"etcdserver: too many requests": 1}, 0.1, 500 * MB, True),
         ("huge-rows", {}, 2.0, 500 * MB, False),
         ("huge-rows", {"string or blob too big": 1}, 0.1, 500 * MB, True),
         ("huge-transactions", {"database or disk is full": 1}, 2.0, 500 * MB, False),
@@ -191,11 +195,11 @@ def test_a_session_phase_needs_its_outcomes(commits: dict[str, int], is_exerted:
     assert (not missing_pressure(phases.PIPELINED, tallies, [700 * MB] * 3, 800 * MB)) == is_exerted
 
 
-def test_the_seed_orders_the_phases_and_together_comes_last() -> None:
+def test_the_seed_orders_the_phases_and_those_with_lasting_calls_come_last() -> None:
     first, second = phases.schedule((), 1), phases.schedule((), 2)
     assert first == phases.schedule((), 1) != second
     assert sorted(first) == sorted(phases.PHASES)
-    assert first[-1] == second[-1] == phases.TOGETHER
+    assert first[-2:] == second[-2:] == [phases.LONG_FUNCTIONS, phases.TOGETHER]
 
 
 def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
