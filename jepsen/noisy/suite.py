@@ -41,6 +41,8 @@ MEMBERS = 3
 TENANT_RATE_PER_S = 10.0
 EXTENSION_S = 180.0
 """How much longer a phase may last while it has not yet exerted its pressure."""
+SECOND_CLUSTER_EXTENSION_S = 600.0
+"""The same for a second cluster, which gets less CPU time for the same work."""
 POLL_S = 0.5
 SETTLE_S = 0.5
 CHECK_LIMIT_S = 300.0
@@ -264,7 +266,8 @@ class Suite:
             self._wait(1.5 * self._options.phase_s)
         for disk in self._disks.values():
             disk.is_filling = phases.FILL_BY_PROGRAM in phases.parts(phase)
-        deadline = time.monotonic() + EXTENSION_S * self._options.time_factor
+        extension_s = SECOND_CLUSTER_EXTENSION_S if self._options.second_cluster else EXTENSION_S
+        deadline = time.monotonic() + extension_s * self._options.time_factor
         while self._observe(phase, attackers)["missing"] and time.monotonic() < deadline:
             if not self._wait(POLL_S):
                 break
