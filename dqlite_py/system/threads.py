@@ -29,7 +29,7 @@ STACK_BYTES = 16 << 20
 
 _ENDED_POLL_S = 0.002
 # Not the lowest priority, because the thread needs the GIL and SQLite's mutexes before it ends.
-_ABANDONED_NICENESS = 10
+_ABANDONED_NICENESS = 10  # added to that of the process
 _STACK_SIZE_LOCK = threading.Lock()  # the setting is global
 
 
@@ -160,8 +160,9 @@ class ThreadWorker:
         assert old is not None
         assert future is not None
         self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), old]
-        with suppress(OSError):  # the process may already have a lower priority, or may not change it
-            os.setpriority(os.PRIO_PROCESS, old.native_id or -1, _ABANDONED_NICENESS)
+        with suppress(OSError):  # a sandbox may forbid it
+            niceness = os.getpriority(os.PRIO_PROCESS, 0) + _ABANDONED_NICENESS
+            os.setpriority(os.PRIO_PROCESS, old.native_id or -1, niceness)
         self._start_thread([(future, substitute)], None if may_overlap else old)
 
     def close(self) -> None:

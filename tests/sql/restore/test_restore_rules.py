@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import apsw
+import msgpack
 import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
@@ -112,14 +113,14 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
             await cluster.settle()
             (restore,) = await follower.read(None)
             assert restore.position > before.position
-            drop, create, reread = restore.changes
+            drop, create, reread = msgpack.unpackb(restore.packed_changes)
             assert drop == {"op": "schema", "sql": 'DROP TABLE IF EXISTS "t"', "tables": ["t"]}
             assert create["sql"].startswith("CREATE TABLE t(")
             assert reread == {"op": "reread", "table": "t"}
             await execute(leader, "INSERT INTO t VALUES (2)")
             await follower.wait_linearizable()
             (event,) = await follower.read(None)
-            assert [change["new"]["a"] for change in event.changes] == [2]
+            assert [change["new"]["a"] for change in msgpack.unpackb(event.packed_changes)] == [2]
         await execute(leader, "PRAGMA change_log=OFF")
         await restore_successfully(leader, backup)
         assert (await query(leader, "PRAGMA change_log"))[0] == [0]
