@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from dqlite_py.client.batches import ITERATING, Batch
@@ -19,7 +18,9 @@ from dqlite_py.session.statements import (
     require_control,
     require_single_statement,
 )
-from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze
+from dqlite_py.session.states import State
+from dqlite_py.session.transaction import ReadSet
+from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
 
 T = TypeVar("T")
 
@@ -155,13 +156,40 @@ class Sqlite3Emulation:
     def _new_batch(self, analysis: Analysis) -> Batch:
         self.session.session_state.require_writable()
         begin = None if self.autocommit else self._auto_begin(analysis)
-        is_atomic = begin is None and not self.session.in_transaction
-        return Batch(self.session, analysis, partial(self._run_sets, analysis, begin), is_atomic=is_atomic)
+
+        async def run(chunks: Sequence[sql_pb2.Statement]) -> ResultSet:
+            if not chunks and analysis.verb in DML_VERBS:
+                await self._require_compiles(analysis)
+            return await self._run_sets(analysis, begin, chunks)
+
+        return Batch(self.session, analysis, run, is_atomic=begin is None and not self.session.in_transaction)
 
     async def _run_sets(
         self, analysis: Analysis, begin: AutoBegin | None, chunks: Sequence[sql_pb2.Statement]
     ) -> ResultSet:
         return await self._run(analysis, chunks, None, begin) if chunks else ResultSet(rowcount=0)
+
+    async def _require_compiles(self, analysis: Analysis) -> None:
+        """Raise SQLite's error if it cannot compile a write. Neither a lock nor a snapshot remains."""
+        session = self.session
+        start = next(token.start() for token in tokens(analysis.sql) if token[0] != ";")
+        explain = analyze(f"EXPLAIN {analysis.sql[start:]}")
+        statement = encode_statement(explain, [None] * explain.parameters.total)
+        reads, tracks_reads = session.queries.reads, session.queries.tracks_reads
+        try:
+            session.queries.reads, session.queries.tracks_reads = ReadSet(), False
+            if session.state is State.READING and not session.may_have_temporary_objects:
+                rows = await session.queries.run(explain, statement, session.consistency)
+            else:
+                rows = await session.run(explain, [statement])
+            if rows is not None:
+                rows.close()
+        except exceptions.Error as error:
+            # A user may write without the permission to read.
+            if not exceptions.is_permission_denied(error) or session.functions.authorizer is not None:
+                raise
+        finally:
+            session.queries.reads, session.queries.tracks_reads = reads, tracks_reads
 
     async def flush_batches(self, *, controls_transaction: bool = False) -> None:
         """If the caller is the iterator of an ``executemany`` on this connection, run the sets that it has yielded."""

@@ -24,7 +24,7 @@ from dqlite_py.session.session import AutoBegin, Session
 from dqlite_py.session.statements import ParameterValues, encode_statement, require_control, require_single_statement
 from dqlite_py.session.states import State
 from dqlite_py.session.transaction import ReadSet
-from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
+from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze
 from dqlite_py.sqltext.lexer import COMMENT
 
 LEGACY: Final = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL
@@ -197,28 +197,6 @@ class Sqlite3Rules(Sqlite3Emulation):
                     if not needs_lock:
                         await self.session.begin(takes_write_lock=False)
                 raise
-
-    async def _require_compiles(self, analysis: Analysis) -> None:
-        """Raise SQLite's error if it cannot compile a write. Neither a lock nor a snapshot remains."""
-        session = self.session
-        start = next(token.start() for token in tokens(analysis.sql) if token[0] != ";")
-        explain = analyze(f"EXPLAIN {analysis.sql[start:]}")
-        statement = encode_statement(explain, [None] * explain.parameters.total)
-        reads, tracks_reads = session.queries.reads, session.queries.tracks_reads
-        try:
-            session.queries.reads, session.queries.tracks_reads = ReadSet(), False
-            if session.state is State.READING and not session.may_have_temporary_objects:
-                rows = await session.queries.run(explain, statement, session.consistency)
-            else:
-                rows = await session.run(explain, [statement])
-            if rows is not None:
-                rows.close()
-        except exceptions.Error as error:
-            # A user may write without the permission to read.
-            if not exceptions.is_permission_denied(error) or session.functions.authorizer is not None:
-                raise
-        finally:
-            session.queries.reads, session.queries.tracks_reads = reads, tracks_reads
 
     # --- unfinished queries -----------------------------------------------------------------------
     async def _query(self, analysis: Analysis, values: ParameterValues, consistency: str | None) -> ResultSet:

@@ -147,6 +147,14 @@ def test_changes_after_executemany_counts_only_the_last_execution(driver: Driver
         connection.execute("ROLLBACK TO none")
 
 
+def test_executemany_without_parameter_sets_compiles_its_statement(driver: Driver) -> None:
+    connection = driver.connect()
+    with pytest.raises(driver.module.OperationalError, match="no such table: small"):
+        connection.executemany("INSERT INTO small VALUES(?)", [])
+    connection.execute("CREATE TABLE small(n)")
+    assert connection.executemany("INSERT INTO small VALUES(?)", []).rowcount == 0
+
+
 def test_total_changes_includes_cascaded_deletes(connection: Any) -> None:
     before = first_row(connection, "SELECT total_changes()")[0]
     connection.execute("PRAGMA foreign_keys = ON")

@@ -110,6 +110,12 @@ class ModelConnection:
             self.sqlite.execute("SELECT 1 FROM sqlite_schema").fetchall()  # reloads a stale schema
         was_open = self.in_transaction
         outcome = self._failure_without_effect(step) or self._run(step)
+        is_locked = outcome.error == sqlite3.SQLITE_BUSY
+        if self._is_driver and is_locked and not was_open and self._has_no_parameter_sets(step):
+            self._tally.accept(Accepted.NO_BEGIN)  # only BEGIN IMMEDIATE has failed
+            self.sqlite.execute("BEGIN")
+            outcome = self._run(step)
+            self.roll_back()
         if self._is_driver and self.in_transaction and not was_open and self._sends_nothing(step, outcome):
             self._tally.accept(Accepted.NO_BEGIN)
             self.roll_back()
@@ -125,6 +131,9 @@ class ModelConnection:
     def _sends_nothing(self, step, outcome):
         if outcome.error:
             return outcome.error == SQLITE_READONLY and step.kind != "script"
+        return self._has_no_parameter_sets(step)
+
+    def _has_no_parameter_sets(self, step):
         if step.kind == "copy":
             return not self.sqlite.execute(step.values[0]).fetchall()
         return step.kind == "many" and not step.values
