@@ -177,8 +177,9 @@ class RequestConnection:
         results: list[pb.Result] = []
         try:
             error = await self.run_control("BEGIN") or await self.run_batch([statement], results)
-            if self.session.has_usable_transaction:
-                error = await self.run_control("COMMIT") or error
+            if self.session.has_usable_transaction and (refused := await self.run_control("COMMIT")):
+                error = refused
+                self.state.record_failed_commit(results[0] if results else pb.Result())
         finally:
             await self.end_transaction()
         return error or results[0]

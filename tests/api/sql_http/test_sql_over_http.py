@@ -137,6 +137,13 @@ def test_a_later_statement_cannot_repair_a_deferred_foreign_key(server: str) -> 
     assert ["error" in one for one in outcomes] == [False] * 3
 
 
+def test_the_counters_omit_the_rows_of_a_statement_that_violates_a_deferred_foreign_key(server: str) -> None:
+    child = "CREATE TABLE pet(a REFERENCES owner DEFERRABLE INITIALLY DEFERRED)"
+    send_request(server, "/db/execute", ["CREATE TABLE owner(id INTEGER PRIMARY KEY)", child])
+    body = ["INSERT INTO pet VALUES (4)", "SELECT changes(), total_changes(), last_insert_rowid()"]
+    assert send_request(server, "/db/request?foreign_keys", body).results[1]["values"] == [[0, 0, 1]]
+
+
 def test_a_failing_statement_rolls_back_no_other(server: str) -> None:
     """This holds whatever its conflict clause is, and however far it has run."""
     body = [
