@@ -1022,8 +1022,8 @@ class Database:
             # All frames of an older generation are already in the file.
             frames = self._frame_offset(end) if end.generation == wal.generation else 0
             target = self._index, self._file, frames, end.page_count
-            try:
-                complete = checkpoint_frames(wal, *target, before_writing)
+            try:  # the first write to the file opens a connection, which needs memory
+                complete = STATEMENT_SUPERVISOR.retry_on_oom(partial(checkpoint_frames, wal, *target, before_writing))
             except apsw.Error as error:
                 raise translate_error(error, self.path) from error
         return CheckpointResult(complete, end.max_frame)

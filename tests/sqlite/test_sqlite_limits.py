@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -165,6 +165,19 @@ def test_the_servers_statements_succeed_while_users_fill_the_heap(database: Data
         database.read(hold_memory)
     assert keys.read(statement("SELECT count(*) FROM kv")) == [(4,)]
     keys.close()
+
+
+def test_a_first_checkpoint_succeeds_while_a_statement_has_filled_the_heap(database: Database, monkeypatch) -> None:
+    write(database, "CREATE TABLE t(a)")
+    database.set_committed(database.position())
+    with closing(apsw.Connection(":memory:")) as connection:
+        running = STATEMENT_SUPERVISOR.start(connection, None)
+        try:
+            monkeypatch.setattr(STATEMENT_SUPERVISOR, "_hard_limit_bytes", 1)
+            STATEMENT_SUPERVISOR.apply_hard_heap_limit()
+            assert database.checkpoint().complete
+        finally:
+            STATEMENT_SUPERVISOR.finish(running)
 
 
 def test_a_schema_cannot_grow_beyond_its_limit(database: Database) -> None:
