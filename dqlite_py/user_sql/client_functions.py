@@ -89,6 +89,8 @@ class CallFailed(apsw.SQLError):
 class ArgumentsTooLarge(apsw.TooBigError):
     """The arguments of a call are too large to send to the client."""
 
+    extendedresult = apsw.SQLITE_TOOBIG  # apsw sets this only on the errors that it raises itself
+
 
 class CallInterrupted(apsw.InterruptError):
     """The statement had to end while it waited for the client."""

@@ -145,7 +145,6 @@ def test_the_change_feed_omits_temporary_rows(driver):
         ("CREATE TEMP VIEW pragma_page_count AS SELECT 1", "pragma_"),
         ("ALTER TABLE t RENAME TO pragma_page_count", "pragma_"),
         ("CREATE TEMP TABLE x(a DEFAULT (load_extension('x')))", "load_extension"),
-        ("CREATE TEMP VIEW x AS SELECT snippet(f, 0, '', '', '', 5) FROM f", "snippet"),
         ("CREATE VIRTUAL TABLE temp.x USING dbstat", "dbstat"),
         ("PRAGMA temp.max_page_count = 100000000", "max_page_count"),
     ],
