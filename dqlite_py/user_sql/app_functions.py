@@ -137,7 +137,7 @@ def _collect(runner: StatementRunner, sql: str, parameters: Parameters) -> Direc
     results: list[DirectQueryResult] = []
 
     def fetch(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
-        if (fetched := fetch_direct_result(iter(rows))) is None:
+        if (fetched := fetch_direct_result(rows)) is None:
             raise runner.result_too_large_error()
         described = tuple((name, declared or None, None, None, None, None, None) for name, declared in columns)
         results.append(DirectQueryResult(described, fetched, None))

@@ -17,7 +17,7 @@ MAX_PROGRESS_CHECKS: Final = 11  # half a millisecond, unless a step is slow
 # Reading or processing one value is a single step however long it takes, so values must be small.
 MAX_INLINE_VALUE_BYTES: Final = 64 << 10
 MAX_INLINE_PATTERN_BYTES: Final = 32
-INLINE_FETCH_VALUES: Final = 128  # fetched before the size of the result is checked
+MAX_INLINE_COLUMNS: Final = 128  # a whole row is fetched before its size is checked
 MAX_INLINE_RESULT_BYTES: Final = 1 << 20  # measured as Python objects
 # SQLite cannot interrupt an expression, so a query must be small too.
 _MAX_PROGRAM_STEPS: Final = 1000

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import chain, islice
 from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -42,7 +41,7 @@ from dqlite_py.user_sql.columns import (
 )
 from dqlite_py.user_sql.connection_limits import largest_constant_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
+from dqlite_py.user_sql.inline_limits import MAX_INLINE_COLUMNS, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.user_sql.programs import RegisteredNames
@@ -854,7 +853,7 @@ def is_caused_by_statement(error: apsw.Error) -> bool:
 
 # --- direct reads on the caller's thread ----------------------------------------------------------
 MAX_DIRECT_RESULT_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
-_CHUNK_ROWS: Final = 1000
+_ROW_OVERHEAD_BYTES: Final = 64
 DEFAULT_CONNECTION_STATE: Final = ConnectionState()
 
 
@@ -944,8 +943,8 @@ def _run_direct_query(
         if inline is None:
             rows = fetch_direct_result(cursor)
         else:
-            chunk_rows = INLINE_FETCH_VALUES // len(tracer.columns or " ")
-            rows = fetch_direct_result(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
+            is_narrow = len(tracer.columns or ()) <= MAX_INLINE_COLUMNS
+            rows = fetch_direct_result(cursor, MAX_INLINE_RESULT_BYTES) if is_narrow else None
         if authorizer.call_count != tracer.authorizer_calls:
             tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
         touched = authorizer.final_table_access(connection, needs_program=inline is not None)
@@ -966,22 +965,15 @@ def _run_direct_query(
     return DirectQueryResult(tracer.columns or (), rows, touched.read_tables if touched.has_program else None)
 
 
-def fetch_direct_result(
-    cursor: Iterator[Row], chunk_rows: int = _CHUNK_ROWS, max_bytes: int | None = None
-) -> list[Row] | None:
-    """Fetch all rows of ``cursor``, or return None if they take more than ``max_bytes`` of memory.
+def fetch_direct_result(cursor: Iterable[Row], max_bytes: int | None = None) -> list[Row] | None:
+    """Fetch all rows of ``cursor``, or return None as soon as they take more than ``max_bytes`` of memory.
 
     The default is MAX_DIRECT_RESULT_BYTES.
-    A result with fewer than ``chunk_rows`` rows is returned without measuring it.
     """
-    rows = chunk = list(islice(cursor, chunk_rows))
-    if len(rows) < chunk_rows:
-        return rows
-    max_bytes = max_bytes or MAX_DIRECT_RESULT_BYTES
-    while chunk:
-        max_bytes -= sum(map(getsizeof, chain(chunk, chain.from_iterable(chunk))))
-        if max_bytes < 0:
+    rows, remaining_bytes = [], max_bytes or MAX_DIRECT_RESULT_BYTES
+    for row in cursor:
+        remaining_bytes -= sum(map(getsizeof, row), _ROW_OVERHEAD_BYTES)
+        if remaining_bytes < 0:
             return None
-        chunk = list(islice(cursor, chunk_rows))
-        rows += chunk
+        rows.append(row)
     return rows

@@ -25,7 +25,7 @@ INSERT = "INSERT INTO bystander (id) VALUES (?)"
 NOT_SETTINGS = {
     *("application_id", "user_version", "schema_version", "data_version", "page_count", "freelist_count"),
     *("change_log", "optimize", "incremental_vacuum", "wal_checkpoint", "shrink_memory", "compile_options"),
-    *("cache_size", "cache_spill", "hard_heap_limit"),  # the server itself varies these
+    *("cache_size", "cache_spill", "hard_heap_limit", "soft_heap_limit"),  # the server itself varies these
 }
 QUERIES = (
     "SELECT bystander.id, 'a' LIKE 'A', lower('A'), hex('a') FROM bystander WHERE id < 0",

@@ -18,9 +18,9 @@ class FeedReader:
         self._socket = socket.create_connection((server.address.host, server.address.client_port))
         self._socket.sendall(f"GET /db/changes?database={database} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
         self._stream = server.client.changes(sql_pb2.ChangesRequest(database=database), None)
+        self.transactions = 0
         self._threads = ThreadPoolExecutor(2)
         self._readers = [self._threads.submit(self._read_http), self._threads.submit(self._read_grpc)]
-        self.transactions = 0
 
     def _read_http(self):
         with suppress(ConnectionError):
