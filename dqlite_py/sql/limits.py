@@ -19,11 +19,12 @@ from dqlite_py.released_errors import INTERRUPTED
 from dqlite_py.sqlite.readers import current_read_cancellation_check
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.system.memory import page_faults
-from dqlite_py.system.time_slices import wait_for_slice
+from dqlite_py.system.time_slices import TimeSlicedJob, wait_for_slice
 from dqlite_py.user_sql.statements import SQLITE_INTERRUPT, StatementError
 
 # Less than any request timeout, which would end the wait with an unknown outcome.
 MAX_BUSY_TIMEOUT_MS: Final = 5000
+DEMOTE_AFTER_CPU_S: Final = 0.1  # that a statement has used in one time slice
 ABANDON_AFTER_CPU_S: Final = 0.5  # that a statement has used although it had to end
 
 
@@ -66,8 +67,8 @@ class CpuDeadline:
     """
 
     __slots__ = (
-        "_abandon_at_s", "_clock_id", "_ends_s", "_has_ended", "_is_read_cancelled", "_limit_s", "_patience_s",
-        "abandoned_number", "stopped", "tenant", "thread",
+        "_abandon_at_s", "_clock_id", "_ends_s", "_has_ended", "_is_read_cancelled", "_job", "_limit_s",
+        "_patience_s", "_seen_slice", "abandoned_number", "stopped", "tenant", "thread",
     )  # fmt: skip
 
     def __init__(
@@ -86,6 +87,9 @@ class CpuDeadline:
         self._clock_id = 0  # of that thread's CPU time
         self._is_read_cancelled: Callable[[], bool] = bool
         self._abandon_at_s = math.inf
+        self._job: TimeSlicedJob | None = None
+        # The start of the time slice that the watchdog last saw, and the thread's CPU time when it first saw it.
+        self._seen_slice: tuple[float | None, float] = None, 0.0
         self.stopped = False  # any thread may set it to cancel the statements
         self.abandoned_number: int | None = None  # the position of a statement that did not end when it had to
 
@@ -111,7 +115,7 @@ class CpuDeadline:
         small write.
         """
         self._is_read_cancelled = current_read_cancellation_check()
-        wait_for_slice(self.tenant, self._is_cancelled)
+        self._job = wait_for_slice(self.tenant, self._is_cancelled)
         self._ends_s, self._abandon_at_s = None, math.inf
         self._clock_id = time.pthread_getcpuclockid(threading.get_ident())
         self.thread = threading.current_thread()
@@ -124,7 +128,7 @@ class CpuDeadline:
             self.start()
             return self.stopped
         if not self.stopped:
-            wait_for_slice(self.tenant, self._is_cancelled)
+            self._job = wait_for_slice(self.tenant, self._is_cancelled)
         return self.stopped or time.thread_time() > self._ends_s
 
     def _is_cancelled(self) -> bool:
@@ -155,6 +159,15 @@ class CpuDeadline:
     def is_read_cancelled(self) -> bool:
         """(on the watchdog thread) Return whether the read in which the statements run must end."""
         return self._is_read_cancelled()
+
+    def overruns_slice(self) -> bool:
+        """(on the watchdog thread) Return whether the statements ignore their time slices. Call this periodically."""
+        started_s = None if self._job is None else self._job.slice_started_s
+        if started_s is None or (now_s := self._thread_time_s()) is None:
+            return False
+        if self._seen_slice[0] != started_s:
+            self._seen_slice = started_s, now_s
+        return now_s - self._seen_slice[1] > DEMOTE_AFTER_CPU_S
 
     def is_stuck(self, *, needs_memory: bool) -> bool:
         """(on the watchdog thread) Return whether a stopped statement has kept running for too long.

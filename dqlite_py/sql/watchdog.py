@@ -3,8 +3,9 @@
 SQLite's progress handler alone cannot enforce these limits. It runs only after many bytecode
 instructions, a single instruction can be slow, and it does not run while a statement is compiled.
 
-Nothing can interrupt a single function call. If a stopped statement keeps running, the watchdog
-abandons it: a new thread takes over the work of its thread, and its request fails.
+Nothing can pause or interrupt a single function call. The watchdog lowers the priority of a statement
+that overruns its time slice. If a stopped statement keeps running, the watchdog abandons it: a new
+thread takes over the work of its thread, and its request fails.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ class StatementWatchdog:
 
     def _check_time(self, running: list[SupervisedStatement]) -> None:
         for execution in running:
+            _demote_if_unsliced(execution)
             if STATEMENT_SUPERVISOR.is_stopping_all_statements:
                 execution.stop(StopReason.MEMORY)
             elif execution.stop_reason or (execution.deadline and execution.deadline.is_overdue()):
@@ -112,6 +114,17 @@ class StatementWatchdog:
             self._victim = max(suspects, key=lambda execution: faults[execution] - before[execution])
             self._victim_periods = 0
             self._victim.stop(StopReason.MEMORY)
+
+
+def _demote_if_unsliced(execution: SupervisedStatement) -> None:
+    """Lower the priority of a statement that time slices cannot pause, so that it does not starve the event loop."""
+    deadline = execution.deadline
+    if not (isinstance(deadline, CpuDeadline) and isinstance(thread := deadline.thread, WorkerThread)):
+        return
+    if not (thread.is_demoted or execution.is_abandoned) and deadline.overruns_slice():
+        with execution.held() as is_running:
+            if is_running:
+                thread.worker.demote_job()
 
 
 def _abandon_if_stuck(execution: SupervisedStatement) -> None:

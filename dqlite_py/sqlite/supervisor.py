@@ -8,7 +8,8 @@ There are no locks: each shared operation is a single attribute access or a sing
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Final, Protocol, TypeVar
@@ -64,13 +65,13 @@ class SupervisedStatement:
     """A running user statement that another thread can stop if it uses too much time or memory."""
 
     __slots__ = (
-        "_connection", "_is_active", "_is_detached", "_is_stopping", "deadline", "detach_connection", "is_abandoned",
+        "_connection", "_is_active", "_is_detached", "_is_held", "deadline", "detach_connection", "is_abandoned",
         "number", "sql", "start_bytes", "stop_reason",
     )  # fmt: skip
 
     def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None, sql: str, number: int) -> None:
         self._connection, self.sql, self.number = connection, sql, number
-        self._is_active, self._is_stopping = True, False
+        self._is_active, self._is_held = True, False
         self.is_abandoned = self._is_detached = False
         self.detach_connection = DETACH_ON_ABANDONMENT.get()
         self.deadline = deadline
@@ -84,27 +85,30 @@ class SupervisedStatement:
         involves none. Call this repeatedly, because SQLite ignores an interrupt that arrives before
         the statement's first step. Without a ``reason``, the statement raises apsw.InterruptError.
         """
-        self._is_stopping = True
-        try:
-            if self._is_active:
+        with self.held() as is_running:
+            if is_running:
                 self.stop_reason = self.stop_reason or reason
                 self._connection.interrupt()
-        finally:
-            self._is_stopping = False
 
     def abandon(self, replace_thread: Callable[[], None]) -> None:
         """Give up on a stopped statement, unless it has finished. Only the watchdog thread calls this.
 
         ``replace_thread`` must start a thread that calls ``detach``. Until then, ``finish`` blocks.
         """
-        self._is_stopping = True
-        try:
-            if self._is_active:
+        with self.held() as is_running:
+            if is_running:
                 replace_thread()
                 STATEMENT_SUPERVISOR.abandoned.add(self)
                 self.is_abandoned = True
+
+    @contextmanager
+    def held(self) -> Iterator[bool]:
+        """Yield whether the statement still runs. If so, ``finish`` waits for the block. Watchdog thread only."""
+        self._is_held = True
+        try:
+            yield self._is_active
         finally:
-            self._is_stopping = False
+            self._is_held = False
 
     def detach(self) -> None:
         """Detach the abandoned statement from its database, so that it holds up no other work."""
@@ -121,9 +125,9 @@ class SupervisedStatement:
 
     def finish(self) -> None:
         """End supervision of the statement. Later calls of ``stop`` and ``abandon`` do nothing."""
-        # ``stop`` sets its flag before it reads this one, so one of the two threads sees the other.
+        # ``held`` sets its flag before it reads this one, so one of the two threads sees the other.
         self._is_active = False
-        while self._is_stopping or (self.is_abandoned and not self._is_detached):
+        while self._is_held or (self.is_abandoned and not self._is_detached):
             apsw.sleep(1)
 
 

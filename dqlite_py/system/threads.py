@@ -12,7 +12,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from contextvars import Context, copy_context
+from typing import Any, TypeVar, cast
 
 from dqlite_py.errors import ServerStopped, TooManyRequests
 from dqlite_py.system import time_slices
@@ -29,7 +30,7 @@ STACK_BYTES = 16 << 20
 
 _ENDED_POLL_S = 0.002
 # Not the lowest priority, because the thread needs the GIL and SQLite's mutexes before it ends.
-_ABANDONED_NICENESS = 10  # added to that of the process
+_DEMOTED_NICENESS = 15  # added to that of the process
 _STACK_SIZE_LOCK = threading.Lock()  # the setting is global
 
 
@@ -47,6 +48,14 @@ class WorkerThread(threading.Thread):
     """A thread that runs the jobs of ``worker``."""
 
     worker: ThreadWorker
+    is_demoted = False
+    final_context: Context | None = None  # set by a demoted thread that has completed its job
+
+    def lower_priority(self) -> None:
+        """Give the thread a low CPU priority. Without privileges, that cannot be undone."""
+        with suppress(OSError):  # a sandbox may forbid it
+            niceness = os.getpriority(os.PRIO_PROCESS, 0) + _DEMOTED_NICENESS
+            os.setpriority(os.PRIO_PROCESS, self.native_id or -1, niceness)
 
 
 class _Outbox:
@@ -108,7 +117,7 @@ class ThreadWorker:
         self._pending_jobs = 0  # jobs whose future is not done; only the event loop changes it
         self._name = name
         self._thread: WorkerThread | None = None
-        self._abandoned: list[WorkerThread] = []  # earlier threads that may still run; see ``abandon_job``
+        self._other_threads: list[WorkerThread] = []  # see ``abandon_job`` and ``demote_job``
         self._running: asyncio.Future[Any] | None = None  # the future of the thread's current job
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
@@ -159,11 +168,29 @@ class ThreadWorker:
         old, future = self._thread, self._running
         assert old is not None
         assert future is not None
-        self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), old]
-        with suppress(OSError):  # a sandbox may forbid it
-            niceness = os.getpriority(os.PRIO_PROCESS, 0) + _ABANDONED_NICENESS
-            os.setpriority(os.PRIO_PROCESS, old.native_id or -1, niceness)
+        self._other_threads = [*filter(threading.Thread.is_alive, self._other_threads), old]
+        old.lower_priority()
         self._start_thread([(future, substitute)], None if may_overlap else old)
+
+    def demote_job(self) -> None:
+        """Let the running job finish at a low CPU priority. Later jobs run on a new thread, in the same context.
+
+        The caller must ensure that the job does not end during the call. The new thread inherits its priority.
+        """
+        old = self._thread
+        assert old is not None
+        spare = WorkerThread(target=self._succeed, args=(old,), name=self._name, daemon=False)
+        spare.worker = self
+        _start(spare)
+        self._other_threads = [*filter(threading.Thread.is_alive, self._other_threads), spare]
+        old.is_demoted = True
+        old.lower_priority()
+
+    def _succeed(self, demoted: WorkerThread) -> None:
+        demoted.join()
+        if demoted.final_context is not None:  # otherwise its job was abandoned, and another thread has taken over
+            self._thread = cast(WorkerThread, threading.current_thread())
+            demoted.final_context.run(self._serve, [], None)
 
     def close(self) -> None:
         """Refuse further jobs; those already queued still run, then the thread ends."""
@@ -181,7 +208,7 @@ class ThreadWorker:
 
         Call ``close`` first.
         """
-        threads = [] if self._thread is None else [self._thread, *self._abandoned]
+        threads = [] if self._thread is None else [self._thread, *self._other_threads]
         for thread in threads:
             if thread.is_alive():
                 thread.join(timeout_s)
@@ -189,7 +216,7 @@ class ThreadWorker:
 
     def _serve(self, first_jobs: list[_Job], predecessor: threading.Thread | None) -> None:
         time_slices.enable_slicing_for_thread()
-        thread = threading.current_thread()
+        thread = cast(WorkerThread, threading.current_thread())
         while (item := first_jobs.pop() if first_jobs else self._jobs.get()) is not None:
             future, job = item
             self._running = future
@@ -212,6 +239,9 @@ class ThreadWorker:
             del item, future, job
             if predecessor is not None:
                 predecessor.join()
+            if thread.is_demoted:
+                thread.final_context = copy_context()
+                return
 
     def _ended(self, future: asyncio.Future[Any], result: object) -> None:
         self._pending_jobs -= 1

@@ -227,23 +227,24 @@ def enable_slicing_for_thread() -> None:
     _THREAD.may_sleep = True
 
 
-def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) -> None:
+def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) -> TimeSlicedJob | None:
     """Return at once while this thread's time slice lasts; otherwise sleep until its next slice.
 
     The sleep ends early when ``is_cancelled`` returns True. If that argument is omitted, the
     function last passed for the same job is used. Does nothing on a thread that has not called
-    ``enable_slicing_for_thread``, such as the event loop's.
+    ``enable_slicing_for_thread``, such as the event loop's. Otherwise it returns the thread's job.
     """
     job = _THREAD.job
     if job is None:
         if not _THREAD.may_sleep:
-            return
+            return None
         job = _THREAD.job = TimeSlicedJob(tenant)
     elif job.slice_started_s is not None and monotonic() - job.slice_started_s < SLICE_S:
-        return
+        return job
     job.tenant = tenant  # a batch of writes has requests of several tenants
     job.is_cancelled = is_cancelled or job.is_cancelled
     _SCHEDULER.wait_for_slot(job)
+    return job
 
 
 def wait_if_slice_expired() -> None:

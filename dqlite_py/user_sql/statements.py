@@ -470,7 +470,7 @@ class StatementRunner:
                 f"{len(texts)} statements of {tenant} have timed out but cannot be stopped, and still use this "
                 "server's CPU: wait until they have ended, or restart the server"
             )
-            raise self._error(apsw.SQLITE_BUSY, message)
+            raise self._error(apsw.SQLITE_INTERRUPT, message)
 
     def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Yield the rows; raise StatementError before one that is too large to be encoded."""

@@ -114,6 +114,7 @@ def test_invalid_and_large_queries_fall_back_to_the_general_path(tmp_path: Path,
         assert found.rows == [(n,) for n in range(1, 2501)]
         monkeypatch.setattr(direct, "MAX_DIRECT_RESULT_BYTES", 100_000)
         assert read(leader, many, (2500,)) is None
+        assert read(leader, "SELECT zeroblob(60000) FROM (VALUES (1), (2))") is None
         assert seen(leader) == ["old"], "nothing of this keeps the connection"
         primary = leader.replica.databases.read_on_caller_thread("etcd", lambda session: 1)
         assert primary is None, "its tables hold passwords"

@@ -49,7 +49,7 @@ def post(member: ServerProcess, path: str, body: object) -> str:
         return response.read().decode()
 
 
-def abandoned_threads(member: ServerProcess) -> int:
+def demoted_threads(member: ServerProcess) -> int:
     """Count the threads of a server that have a lower priority than its first."""
     priorities = []
     for thread in Path(f"/proc/{member.pid}/task").iterdir():
@@ -157,7 +157,7 @@ def test_an_endless_call_holds_up_neither_checkpoints_nor_a_snapshot_nor_sigterm
         member.client.put(b"key", bytes(1 << 20))
     assert sum(map(len, member.client.download(SNAPSHOT, b"", 60))) > 1 << 20
     require_intact(member, [("kept",)])
-    assert abandoned_threads(member) == 1
+    assert demoted_threads(member) == 1
     assert member.terminate(20) == 0
     member.start()
     require_intact(member, [("kept",)])
@@ -188,8 +188,25 @@ def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_other
         for sql in (f"SELECT {call()}", f"INSERT INTO t VALUES ({call()})"):
             with pytest.raises(sqlite3.OperationalError, match="8 statements of database app"):
                 connection.execute(sql)
-    assert abandoned_threads(member) == MAX_ABANDONED_STATEMENTS
+    assert "8 statements of" in post(member, "/db/execute?database=app", ["INSERT INTO t VALUES ('lost')"])
+    assert demoted_threads(member) == MAX_ABANDONED_STATEMENTS
     churn(member, "other", 2)
+
+
+def test_a_long_call_finishes_at_a_low_priority_and_its_transaction_continues_at_the_normal_one() -> None:
+    with Cluster(Dqlite(), 1) as cluster:
+        (member,) = cluster.start().members
+        with closing(connect(member, check_same_thread=False)) as connection, ThreadPoolExecutor(1) as pool:
+            connection.execute("CREATE TABLE t(a)")
+            connection.execute("BEGIN IMMEDIATE")
+            running = pool.submit(connection.execute, f"INSERT INTO t VALUES ({call(10_000)})")
+            eventually(lambda: demoted_threads(member) == 1, "a thread with a low priority")
+            running.result()
+            eventually(lambda: demoted_threads(member) == 0, "the end of that thread")
+            connection.execute("INSERT INTO t VALUES (1)")
+            connection.execute("COMMIT")
+            assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,)]
+        assert member.terminate(20) == 0
 
 
 def test_an_endless_call_times_out_while_a_virtual_table_stores_its_buffers(member: ServerProcess) -> None:
@@ -242,7 +259,7 @@ def test_an_integrity_check_of_an_endless_column_holds_up_neither_writes_nor_sig
             if checking.done():
                 break
         assert "timed out" in str(checking.exception())
-    assert abandoned_threads(member) == 1
+    assert demoted_threads(member) == 1
     assert member.terminate(15) == 0
 
 
@@ -280,7 +297,7 @@ def test_a_deposed_leader_applies_new_entries_while_its_write_and_its_query_stil
         new.client.put(b"key", b"new")
         assert old.client.get(b"key") == b"new"
         require_intact(old, [("kept",), ("new",)])
-        assert abandoned_threads(old) == 2
+        assert demoted_threads(old) == 2
 
 
 RESTARTING_PROGRAM = """
@@ -334,7 +351,7 @@ def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: 
                 if random.random() < 0.5:
                     cluster.move_leader_to(random.choice(cluster.members))
                 time.sleep(random.random())
-            eventually(lambda: not any(map(abandoned_threads, cluster.members)), "the calls have ended", 300)
+            eventually(lambda: not any(map(demoted_threads, cluster.members)), "the calls have ended", 300)
         finally:
             done.set()
         writing.result()
