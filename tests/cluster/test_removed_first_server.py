@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import shutil
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from dqlite_py.cli.main import main
-from harness.processes import Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess, eventually
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 WITHIN_S = 120.0
+SILENCE_S = 5.0  # longer than the pause between two attempts to connect
 
 
 @pytest.fixture
@@ -30,6 +32,21 @@ def remove(server: ServerProcess, through: ServerProcess) -> None:
 
 def move_data_away(server: ServerProcess) -> None:
     server.address.data_dir.rename(server.address.data_dir.with_name("moved"))
+
+
+def wait_until_nobody_dials(server: ServerProcess) -> None:
+    """The others dial a removed member for an election timeout, and a server without data would join them."""
+    with socket.create_server((server.address.host, server.address.peer_port)) as listener:
+        listener.settimeout(SILENCE_S)
+
+        def is_silent() -> bool:
+            try:
+                listener.accept()[0].close()
+            except TimeoutError:
+                return True
+            return False
+
+        eventually(is_silent, "the end of the attempts to connect", WITHIN_S)
 
 
 def refused_start(server: ServerProcess) -> Path:
@@ -65,8 +82,7 @@ def test_a_first_server_that_missed_its_removal_is_refused_until_the_operator_in
         first.kill()
         three.wait_leader([second, third])
         remove(first, second)
-        for other in (second, third):  # so that neither dials the removed member any more
-            other.restart()
+        wait_until_nobody_dials(first)
         move_data_away(first)
         refused_start(first).unlink()
         first.start()
