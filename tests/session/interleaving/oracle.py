@@ -48,6 +48,8 @@ def _may_have_written(step, outcome):
     """Return whether a step may have left changes. A write that fails at run time can keep a part of them."""
     if step.kind not in WRITE_KINDS or outcome.error == SQLITE_READONLY:
         return False
+    if (step.kind == "many" and not step.values) or (step.kind == "copy" and outcome.rowcount == 0):
+        return False  # it has no parameter sets
     if outcome.error and "within a transaction" in outcome.message:  # a script has failed at its BEGIN
         return False
     is_constraint = isinstance(outcome.error, int) and outcome.error & 0xFF == sqlite3.SQLITE_CONSTRAINT
