@@ -41,6 +41,7 @@ from dqlite_py.backup.storage import SnapshotRefused as SnapshotRefused
 from dqlite_py.backup.zip_stream import ZipStreamVerifier
 from dqlite_py.kv import store
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.vfs.file_header import (
     DATABASE_HEADER_BYTES,
     empty_database_image,
@@ -133,12 +134,16 @@ def _revisions(path: str) -> tuple[int, int]:
     """Return the current revision and the compact revision of the SQLite file that holds etcd's
     keys.
     """
-    try:
+
+    def read() -> tuple[int, int]:
         with open_immutable(path) as session:
             if not store.has_tables(session):
                 return store.FIRST_REVISION, 0
             compacted = store.get_meta(session, store.META_COMPACT_REVISION, 0)
             return store.current_revision(session), max(0, compacted)
+
+    try:
+        return STATEMENT_SUPERVISOR.retry_on_oom(read)
     except apsw.Error as error:
         raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
 
