@@ -116,7 +116,7 @@ class Oracle:
         is_end = step.kind in ("commit", "rollback") and not found.error and not step.sql
         was_refused = found.error in (SQLITE_BUSY, SQLITE_READONLY) and step.kind != "script"
         keeps_reads = model.settings.level == "SERIALIZABLE" and (
-            was_refused or step.kind in ("read", "pragma", "counters")
+            was_refused or step.kind in ("read", "pragma", "counters") or (step.kind == "savepoint" and found.error)
         )
         if is_end or not (model.in_transaction or keeps_reads):
             self._epoch += transaction.may_hold_lock
