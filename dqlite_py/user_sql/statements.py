@@ -412,6 +412,8 @@ class StatementRunner:
                 self._count(result)
             if self._schema_bytes is not None:
                 self._check_schema_change(sql, self._schema_bytes)
+            elif result.may_have_written and authorizer.table_access.changes_schema:
+                self._check_schema_change(sql, 0)  # FTS3 creates a shadow table when it first needs it
             if self._continues_on_error:  # each run acts as a transaction of its own
                 self._require_foreign_keys()
             if self._in_savepoint:

@@ -188,6 +188,17 @@ def test_a_schema_cannot_grow_beyond_its_limit(database: Database) -> None:
     write(database, "CREATE TABLE small(a)")
 
 
+def test_a_shadow_table_that_a_write_creates_counts_towards_the_schema_limit(database: Database, monkeypatch) -> None:
+    write(database, "CREATE VIRTUAL TABLE docs USING fts3(body)")
+    monkeypatch.setattr(type(STATEMENT_SUPERVISOR), "max_schema_bytes", 1)
+    for _ in range(2):
+        write(database, "INSERT INTO docs VALUES ('an oversized schema stays writable')")
+        database.close_idle_connections()
+    with pytest.raises(StatementError, match=r"schema.*--sql-memory-limit"):
+        write(database, "INSERT INTO docs(docs) VALUES ('automerge=2')")
+    assert write(database, "SELECT name FROM sqlite_schema WHERE name = 'docs_stat'").rows == []
+
+
 def test_large_programs_do_not_stay_in_the_statement_cache(database: Database) -> None:
     write(database, "CREATE TABLE item(x)")
     links = "".join(f", a{n + 1} AS (SELECT x + x AS x FROM a{n})" for n in range(13))
