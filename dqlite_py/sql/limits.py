@@ -1,7 +1,8 @@
 """Time limits for users' statements.
 
 Execution is measured in the CPU time of the statement's thread, so other load on the machine does
-not make a statement time out.
+not make a statement time out. Only a thread whose priority the watchdog has lowered is also charged
+for its waits for a CPU.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class CpuDeadline:
 
     __slots__ = (
         "_abandon_at_s", "_clock_id", "_ends_s", "_has_ended", "_is_read_cancelled", "_job", "_limit_s",
-        "_patience_s", "_seen_slice", "abandoned_number", "stopped", "tenant", "thread",
+        "_patience_s", "_seen_slice", "_seen_times_s", "_starved_s", "abandoned_number", "stopped", "tenant", "thread",
     )  # fmt: skip
 
     def __init__(
@@ -90,6 +91,8 @@ class CpuDeadline:
         self._job: TimeSlicedJob | None = None
         # The start of the time slice that the watchdog last saw, and the thread's CPU time when it first saw it.
         self._seen_slice: tuple[float | None, float] = None, 0.0
+        self._seen_times_s: tuple[float, float] | None = None  # on the clock and of the CPU; see ``count_starvation``
+        self._starved_s = 0.0
         self.stopped = False  # any thread may set it to cancel the statements
         self.abandoned_number: int | None = None  # the position of a statement that did not end when it had to
 
@@ -116,7 +119,7 @@ class CpuDeadline:
         """
         self._is_read_cancelled = current_read_cancellation_check()
         self._job = wait_for_slice(self.tenant, self._is_cancelled)
-        self._ends_s, self._abandon_at_s = None, math.inf
+        self._ends_s, self._abandon_at_s, self._seen_times_s, self._starved_s = None, math.inf, None, 0.0
         self._clock_id = time.pthread_getcpuclockid(threading.get_ident())
         self.thread = threading.current_thread()
 
@@ -144,7 +147,7 @@ class CpuDeadline:
 
     def _thread_time_s(self) -> float | None:
         try:
-            return None if self.thread is None else time.clock_gettime(self._clock_id)
+            return None if self.thread is None else time.clock_gettime(self._clock_id) + self._starved_s
         except OSError:  # the thread has ended meanwhile
             return None
 
@@ -168,6 +171,19 @@ class CpuDeadline:
         if self._seen_slice[0] != started_s:
             self._seen_slice = started_s, now_s
         return now_s - self._seen_slice[1] > DEMOTE_AFTER_CPU_S
+
+    def count_starvation(self) -> None:
+        """(on the watchdog thread) Count the time for which a demoted thread waits for a CPU as used. Call this
+        periodically.
+
+        Otherwise its low priority would delay the timeout, and a write would keep its lock meanwhile.
+        """
+        before, self._seen_times_s = self._seen_times_s, None
+        if self._job is None or self._job.slice_started_s is None or (used_s := self._thread_time_s()) is None:
+            return
+        now_s, cpu_s = self._seen_times_s = time.monotonic(), used_s - self._starved_s
+        if before is not None:
+            self._starved_s += max(0.0, (now_s - before[0]) - (cpu_s - before[1]))
 
     def is_stuck(self, *, needs_memory: bool) -> bool:
         """(on the watchdog thread) Return whether a stopped statement has kept running for too long.

@@ -121,7 +121,9 @@ def _demote_if_unsliced(execution: SupervisedStatement) -> None:
     deadline = execution.deadline
     if not (isinstance(deadline, CpuDeadline) and isinstance(thread := deadline.thread, WorkerThread)):
         return
-    if not (thread.is_demoted or execution.is_abandoned) and deadline.overruns_slice():
+    if thread.is_demoted:
+        deadline.count_starvation()
+    elif not execution.is_abandoned and deadline.overruns_slice():
         with execution.held() as is_running:
             if is_running:
                 thread.worker.demote_job()

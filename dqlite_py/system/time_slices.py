@@ -197,6 +197,7 @@ class TimeSliceScheduler:
             now_s = monotonic()
             self._charge(job, now_s)
             _wake((self._long if job.is_long else self._short).remove(job, now_s))
+            job.slice_started_s = None
 
 
 def _wake(jobs: list[TimeSlicedJob]) -> None:
