@@ -622,7 +622,7 @@ class Session:
         self, statement: sql_pb2.Statement, uses_temporary: bool, begin: AutoBegin | None
     ) -> sql_pb2.Result:
         """Run one request's worth of a statement."""
-        state = self.session_state.take_state_if_pragma_changed()
+        state = self.session_state.take_state_if_changed()
         if not self.needs_callbacks:
             return await self._request(
                 Request(execute=statement, connection=state, uses_temporary=uses_temporary), begin

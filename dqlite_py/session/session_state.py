@@ -57,9 +57,8 @@ class SessionState:
         """
         return self.state if analysis.mentions_pragma else self.counters
 
-    def take_state_if_pragma_changed(self) -> sql_pb2.Connection | None:
-        """Return the connection state if a pragma has changed it inside the open transaction, else
-        None.
+    def take_state_if_changed(self) -> sql_pb2.Connection | None:
+        """Return the connection state if it has changed without the open transaction's leader, else None.
 
         Each change is returned only once, so that it is sent to the leader only once.
         """
@@ -109,7 +108,7 @@ class SessionState:
         """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``. ``verb`` is the statement's."""
         if self.query_only or self.is_read_only:
             if verb in DML_VERBS:  # SQLite refuses it only when it runs
-                self.state.changes = 0
+                self.state.changes, self._changed = 0, True
                 self._update_counters()
             text = "attempt to write a readonly database"
             raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")

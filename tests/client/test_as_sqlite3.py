@@ -218,6 +218,15 @@ def test_a_query_only_connection_refuses_writes(driver: Driver, connection: Any)
     connection.commit()
 
 
+def test_a_write_that_query_only_refuses_resets_changes_in_a_transaction(driver: Driver, connection: Any) -> None:
+    connection.execute("INSERT INTO parent(name) VALUES('bob')")
+    connection.execute("PRAGMA query_only = ON")
+    assert first_row(connection, "SELECT changes()") == (1,)
+    with pytest.raises(driver.module.OperationalError, match="readonly"):
+        connection.execute("INSERT INTO parent(name) VALUES('cy')")
+    assert first_row(connection, "SELECT changes()") == (0,)
+
+
 def test_recursive_triggers_is_a_per_connection_setting(connection: Any) -> None:
     connection.executescript(
         """CREATE TABLE n(i);
