@@ -241,6 +241,7 @@ def restart_with(server: ServerProcess, *flags: str) -> None:
 
 def archives_encrypted(server: ServerProcess, place: Path) -> bool:
     """Write a key, and return whether the archive holds that change only in encrypted files."""
+    server.client.get(b"key")  # after a restart, this waits until the server has applied the earlier changes
     before = server.client.status().raftAppliedIndex
     server.client.put(b"key", b"secret")
     wait_archived(server, place)
