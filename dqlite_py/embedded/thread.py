@@ -17,6 +17,7 @@ from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.server.server import HostProgram, Server, first_leaf_exception, run_server
 from dqlite_py.session import forks
 from dqlite_py.sql.watchdog import run_watchdog
+from dqlite_py.system import memory
 from dqlite_py.system.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -139,12 +140,17 @@ class MemberThread:
             if self._wants_stop:
                 return
         host = HostProgram(self._on_opened, lambda: self.ready_future.set_result(None), MAX_DIRECT_READERS)
-        exiting = asyncio.ensure_future(_stop_at_exit(stop))
+        budget_bytes = self._config.limits.sql_memory_bytes
+        tasks = [asyncio.ensure_future(_stop_at_exit(stop))]
+        if budget_bytes:  # only then has the program asked for settings that affect its whole process
+            memory.configure_malloc()
+            tasks.append(asyncio.ensure_future(memory.trim_heap_periodically()))
         try:
-            with run_watchdog(self._config.limits.sql_memory_bytes, owns_process=False):
+            with run_watchdog(budget_bytes, owns_process=False):
                 await run_server(stop, self._config, host)
         finally:
-            exiting.cancel()
+            for task in tasks:
+                task.cancel()
             with self._lock:
                 self._loop = None
             self._cancel_calls()
