@@ -369,6 +369,13 @@ class ReplicaPort(Protocol):
         TooManyRequests if too many readers are waiting, or NoLeader if the replica stops.
         """
 
+    def set_has_watchers(self, has_watchers: bool) -> None:
+        """Set whether clients wait for the changes that this member applies.
+
+        If so, a follower learns of commits and applies them without the delays that save messages
+        and CPU time. The setting affects only latency.
+        """
+
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
         """Run ``query`` on the primary (etcd) database, in one read transaction on a reader thread.
 

@@ -59,6 +59,7 @@ class Replica:
         self.call_leader = components.router.call_leader
         self.register_call = components.router.register
         self.wait_applied = components.applied.wait
+        self.set_has_watchers = components.driver.set_has_watchers
         self.add_member = components.member_calls.add_member
         self.remove_member = components.member_calls.remove_member
         self.promote_member = components.member_calls.promote_member

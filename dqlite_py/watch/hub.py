@@ -306,12 +306,14 @@ class WatchHub:
         watcher.is_synced = True
         self._prev_kv_watchers += watcher.watch_filter.with_prev_kv
         self._index.add(watcher.key, watcher.range_end, watcher)
+        self._replica.set_has_watchers(True)
 
     def remove_synced(self, watcher: Watcher) -> None:
         """Stop delivering newly committed revisions to a watcher that fell behind or was removed."""
         watcher.is_synced = False
         self._prev_kv_watchers -= watcher.watch_filter.with_prev_kv
         self._index.remove(watcher.key, watcher.range_end, watcher)
+        self._replica.set_has_watchers(self._index.watcher_count > 0)
 
     def schedule_catch_up(self, stream: WatchStream) -> None:
         """Queue ``stream`` so that a worker task sends past events to one of its lagging watchers."""

@@ -252,3 +252,20 @@ def test_a_progress_request_is_ignored_while_a_watcher_is_unsynced() -> None:
         assert client.responses[-1].watch_id == -1
 
     watching(scenario)
+
+
+def test_the_replica_is_told_whether_this_member_has_watchers() -> None:
+    async def scenario(world: WatchHarness) -> None:
+        client = world.client()
+        client.create(b"a", watch_id=1)
+        client.create(b"b", watch_id=2)
+        await client.received(2)
+        assert world.replica.has_watchers
+        client.cancel(1)
+        await client.received(3)
+        assert world.replica.has_watchers
+        client.cancel(2)
+        await client.received(4)
+        assert not world.replica.has_watchers
+
+    watching(scenario)

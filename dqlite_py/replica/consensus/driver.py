@@ -53,6 +53,9 @@ if TYPE_CHECKING:
 
 
 _HEARTBEAT: Final = MessageKind.HEARTBEAT
+_APP_RESP: Final = MessageKind.APP_RESP
+# The context of an append response from a member with watchers. The core and older releases ignore it.
+_HAS_WATCHERS: Final = b"w"
 # Ignored while the log is full: each would queue a write, or make this member the leader.
 _NEED_THE_LOG: Final = frozenset(MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW"))
 _MAX_ROUNDS_PER_ITERATION: Final = 4
@@ -74,6 +77,8 @@ class RaftDriver:
         self._tick_interval_s = env.limits.tick_interval_s
         self._commit_notifier = CommitNotifier(self.broadcast_commit, env.limits.commit_notify_delay_s)
         self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
+        self._has_watchers = False
+        self._watched_followers: set[int] = set()  # as of each member's last append response
         self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
         self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
         self._has_outputs = False  # the core may have outputs
@@ -139,7 +144,12 @@ class RaftDriver:
         """
         if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
             return
-        if message.kind is _HEARTBEAT and self.on_heartbeat is not None:
+        if message.kind is _APP_RESP:
+            if message.context == _HAS_WATCHERS:
+                self._watched_followers.add(message.from_)
+            else:
+                self._watched_followers.discard(message.from_)
+        elif message.kind is _HEARTBEAT and self.on_heartbeat is not None:
             self.on_heartbeat()
         self._has_outputs = True
         try:
@@ -233,6 +243,10 @@ class RaftDriver:
         for message in self.raft.take_commit_notices(member_id):
             self._send(message)
 
+    def set_has_watchers(self, has_watchers: bool) -> None:
+        """Set whether clients wait for the changes that this member applies; see ``ReplicaPort``."""
+        self._has_watchers = has_watchers
+
     def stop(self) -> None:
         """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
         self._stopped = True
@@ -303,6 +317,8 @@ class RaftDriver:
         elif self._appends:
             self._write()
         elif raft.has_unsent_commit:
+            if self._watched_followers:
+                self._notify_watched_followers()
             self._commit_notifier.schedule_notification()
         if self._role_may_have_changed:
             self._role_may_have_changed = False
@@ -344,12 +360,23 @@ class RaftDriver:
             last_index = ready.committed_entries[-1].index
             more_expected = follows and self.raft.stable_commit <= last_index < self.raft.log.last
             # Never delay a membership change: a member cannot campaign until it is applied.
-            self._apply_batcher.add(applies, more_expected=more_expected and not changes_members)
+            may_wait = not (changes_members or self._has_watchers)
+            self._apply_batcher.add(applies, more_expected=more_expected and may_wait)
         if not follows:
             if self.raft.has_unsent_commit:
+                if self._watched_followers:
+                    self._notify_watched_followers()
                 self._commit_notifier.schedule_notification()
             else:
                 self._commit_notifier.cancel_notification()
+
+    def _notify_watched_followers(self) -> None:
+        """Send the commit index to the followers with watchers, unless an entry in flight will soon raise it."""
+        log = self.raft.log
+        if log.committed == log.last:
+            for member_id in self._watched_followers:
+                self.send_commit_index(member_id)
+            self._transport.flush()
 
     def _append(self, message: Message) -> None:
         """Queue the Raft core's request to persist entries or state, for the next write to the log.
@@ -508,6 +535,8 @@ class RaftDriver:
         for message in messages:
             for response in message.responses:
                 if response.to != self._member_id:
+                    if self._has_watchers and response.kind is _APP_RESP:
+                        response = replace(response, context=_HAS_WATCHERS)
                     self._transport.send(response, soon=False)
                     others = True
         if others:

@@ -48,6 +48,9 @@ class FakeReplica:
     def write(self, command: Any) -> Awaitable[Any]:
         raise NotImplementedError(command)
 
+    def set_has_watchers(self, has_watchers: bool) -> None:
+        self.has_watchers = has_watchers
+
     async def read_barrier(self) -> None:
         self.calls.append(("barrier",))
         if self.barrier_error is not None:

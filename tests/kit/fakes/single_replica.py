@@ -115,6 +115,9 @@ class SingleReplica:
         self.machine.before_apply(note)
         self.machine.on_applied(self.applied_index, note)
 
+    def set_has_watchers(self, has_watchers: bool) -> None:
+        self.has_watchers = has_watchers
+
     async def read_barrier(self) -> None:
         if self.fail_barriers is not None:
             raise self.fail_barriers
