@@ -23,6 +23,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.http.h1 import Http1Protocol
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.kv import bulk_encoding, compactor, service, validation
+from dqlite_py.kv.row_cache import EncodedRowCache
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
 from dqlite_py.session.queries import QueryRunner
@@ -73,6 +74,7 @@ PATCHES = {
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
     "compare-and-put": Patch(service, service.as_compare_and_put, _decline),
     "bulk-range": Patch(bulk_encoding, bulk_encoding.read_range_as_protobuf, _decline),
+    "row-cache": Patch(EncodedRowCache, EncodedRowCache.begin_page, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
     "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from dqlite_py import errors
@@ -17,6 +18,7 @@ from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import bulk_encoding, store, validation
 from dqlite_py.kv.count_cache import KeyCountCache, ResponseSizeCache
 from dqlite_py.kv.range_encoding import ROW_OVERHEAD_BYTES, EncodedRangeResponse, RangeEncoder
+from dqlite_py.kv.row_cache import EncodedRowCache
 from dqlite_py.kv.store import KeyRow, RevisionView, to_key_value
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -82,14 +84,19 @@ def _select_rows(request: rpc_pb2.RangeRequest, view: RevisionView) -> tuple[rpc
 
 
 def execute_encoded_range(
-    request: rpc_pb2.RangeRequest, view: RevisionView, counts: KeyCountCache, max_bytes: int = sys.maxsize
+    request: rpc_pb2.RangeRequest,
+    view: RevisionView,
+    counts: KeyCountCache,
+    row_cache: EncodedRowCache,
+    max_bytes: int = sys.maxsize,
 ) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
     """Execute a range request, and return either its response or a cursor for streaming it.
 
     The keys of a large response are serialized in advance. If the response would exceed
     ``max_bytes``, the result is a cursor at the start of the range, and the caller streams the
     response from there. Requests with sorting or filters always get a response, because they need
-    all rows in memory anyway. ``counts`` caches the key counts of paginated requests.
+    all rows in memory anyway. ``counts`` caches the key counts of paginated requests, and
+    ``row_cache`` their rows, so ``view`` must contain only committed rows.
     """
     if not _is_key_order_scan(request):
         response, rows = _select_rows(request, view)
@@ -102,7 +109,12 @@ def execute_encoded_range(
         return response
     cursor = RangeCursor(request.key, 0, max(request.revision, 0) or view.revision, view.revision)
     samples_first = request.limit <= 0 and max_bytes < sys.maxsize
-    scan = _scan(request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes)
+    if request.limit >= MIN_BULK_ROWS and request.range_end and not request.keys_only:
+        is_repeated = row_cache.begin_page(request.key, request.range_end)
+        scan = _scan(request, cursor, view, sys.maxsize, max_bytes, row_cache if is_repeated else None)
+        row_cache.end_page(scan.keys_sent, scan.rows.size_bytes)
+    else:
+        scan = _scan(request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes)
     if samples_first and scan.next_cursor is not None:
         if _likely_exceeds(request, scan, view, bound, max_bytes):
             return cursor
@@ -341,14 +353,19 @@ def count_keys_ignoring_limit(
 
 
 def _scan(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, max_rows: int, max_bytes: int
+    request: rpc_pb2.RangeRequest,
+    cursor: RangeCursor,
+    view: RevisionView,
+    max_rows: int,
+    max_bytes: int,
+    row_cache: EncodedRowCache | None = None,
 ) -> _ScanResult:
     """Read and encode rows from ``cursor`` until the range ends or a limit is reached."""
     limit = min(request.limit, _MAX_LIMIT) if request.limit > 0 else _MAX_LIMIT
     end = min(limit, cursor.keys_sent + max_rows)
     rows, last, sent, with_value = RangeEncoder(), b"", cursor.keys_sent, not request.keys_only
     if request.range_end and with_value:
-        last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows)
+        last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows, row_cache)
     start, bound = last + b"\0" if last else cursor.start_key, store.first_row_id_after_revision(cursor.revision)
     wanted = end - sent + 1  # the extra row shows whether more follow
     for row in store.select_range(view.session, start, request.range_end, bound, limit=wanted, with_value=with_value):
@@ -367,7 +384,13 @@ def _scan(
 
 
 def _scan_in_bulk(
-    range_end: bytes, cursor: RangeCursor, view: RevisionView, end: int, max_bytes: int, rows: RangeEncoder
+    range_end: bytes,
+    cursor: RangeCursor,
+    view: RevisionView,
+    end: int,
+    max_bytes: int,
+    rows: RangeEncoder,
+    row_cache: EncodedRowCache | None,
 ) -> tuple[bytes, int]:
     """Have SQLite serialize the next rows of a key range, and add them to the encoder ``rows``.
 
@@ -378,13 +401,16 @@ def _scan_in_bulk(
     """
     last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
     max_batch, bound = MAX_BULK_ROWS, store.first_row_id_after_revision(cursor.revision)
+    read = (
+        partial(bulk_encoding.read_range_through_cache, row_cache)
+        if row_cache
+        else bulk_encoding.read_range_as_protobuf
+    )
     while sent < end and batch >= min(MIN_BULK_ROWS, end - sent):
         batch = min(batch, end - sent)
         free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
         row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
-        encoded = bulk_encoding.read_range_as_protobuf(
-            view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes
-        )
+        encoded = read(view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes)
         # Some row is too large or unusual: retry with fewer.
         if encoded is None and batch > MIN_BULK_ROWS:
             max_batch = batch = max(MIN_BULK_ROWS, batch // BULK_SHRINK_FACTOR)

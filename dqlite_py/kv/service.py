@@ -24,6 +24,7 @@ from dqlite_py.kv.machine import EtcdStateMachine, alarm_messages
 from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.kv.range_stream import RangeStreamer
+from dqlite_py.kv.row_cache import EncodedRowCache
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.kv.validation import CALLER_OVERHEAD_BYTES, request_overhead_bytes
 from dqlite_py.loop.client_context import CURRENT_CLIENT, is_backpressured
@@ -66,6 +67,8 @@ class KvService:
         self._max_txn_ops = max_txn_ops
         self.range_requests = 0
         self._counts = KeyCountCache()
+        self.row_cache = EncodedRowCache()
+        machine.subscribe_compaction(self.row_cache.clear)
         self._streamer = RangeStreamer(replica, machine, self._read_range, self._counts)
         self._compaction_waiters: list[tuple[int, asyncio.Future[None]]] = []
         machine.subscribe_compaction(self._on_compaction_progress)
@@ -140,7 +143,7 @@ class KvService:
         if not (request.serializable and self._machine.has_schema):
             await self._replica.read_barrier()
         max_bytes = ranges.MAX_BUFFERED_RESPONSE_BYTES if allow_lazy else sys.maxsize
-        query = partial(ranges.execute_encoded_range, request, counts=self._counts)
+        query = partial(ranges.execute_encoded_range, request, counts=self._counts, row_cache=self.row_cache)
         result = await self._read_range(partial(query, max_bytes=max_bytes), request, caller)
         if not isinstance(result, ranges.RangeCursor):
             return result

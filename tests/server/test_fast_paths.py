@@ -175,6 +175,7 @@ PROGRAMS: dict[Program, set[str]] = {
         "point-reads",
         "compare-and-put",
         "bulk-range",
+        "row-cache",
         "bulk-hash",
         "bulk-events",
         "key-value-encoding",
