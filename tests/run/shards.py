@@ -49,7 +49,8 @@ class Shard:
         """Return the events that were completely written since the last call."""
         with self._events.open("rb") as file:
             file.seek(self._read_bytes)
-            lines = [line for line in file if line.endswith(b"\n")]
+            data = file.read()  # once, because a second read could begin in the middle of a line
+        lines = data[: data.rfind(b"\n") + 1].splitlines(keepends=True)
         self._read_bytes += sum(map(len, lines))
         return [Event(**json.loads(line)) for line in lines]
 
