@@ -36,7 +36,7 @@ help:
 	@echo "make surface        list the calls, fields and error texts that no test exercises"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica"
 	@echo "make jepsen         test real servers under faults (twenty minutes)"
-	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (root; forty minutes)"
+	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (root; twenty minutes)"
 	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
 	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
 	@echo "make profile        profile the leader's CPU time"
