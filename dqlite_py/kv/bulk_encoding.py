@@ -92,7 +92,7 @@ def _key_value_sql(mod_revision: str) -> str:
 
 _IS_ENCODABLE = """length(row.key)+length(row.value)<=?3 AND row.lease>=0 AND row.version>0
     AND row.create_revision>0"""
-_PAIR = _key_value_sql(_varint_sql(f"(row.id>>{MAIN_REVISION_SHIFT})"))
+_KEY_VALUE_SQL = _key_value_sql(_varint_sql(f"(row.id>>{MAIN_REVISION_SHIFT})"))
 # The LIMIT keeps SQLite from flattening the subquery, which would evaluate its expression several
 # times.
 _RANGE_TEMPLATE = """SELECT COUNT(*), MAX(key), COUNT(pair)=COUNT(*),
@@ -103,7 +103,7 @@ _RANGE_SQL = {
     interval: _RANGE_TEMPLATE.format(
         size=_short_varint_sql("octet_length(pair)"),
         is_plain=_IS_ENCODABLE,
-        pair=_PAIR,
+        pair=_KEY_VALUE_SQL,
         live=store.LIVE_KEYS_SQL.format(interval=interval),
     )
     for interval in (store.BOUNDED_RANGE_SQL, store.OPEN_RANGE_SQL)
@@ -112,10 +112,11 @@ _LIVE_IDS_SQL = {
     interval: f"SELECT json_group_array(id), MAX(key) FROM {store.LIVE_KEYS_SQL.format(interval=interval)}"  # noqa: S608
     for interval in (store.BOUNDED_RANGE_SQL, store.OPEN_RANGE_SQL)
 }
-_FIELDS_SQL = f"""SELECT COUNT(pair)=COUNT(*), json_group_array(octet_length(pair)+2+(octet_length(pair)>127)),
+_FIELDS_SQL = f"""SELECT COUNT(pair)=COUNT(*), json_group_array(id),
+    json_group_array(octet_length(pair)+2+(octet_length(pair)>127)),
     CAST(group_concat(x'12'||{_short_varint_sql("octet_length(pair)")}||pair, '') AS BLOB)
-    FROM (SELECT CASE WHEN {_IS_ENCODABLE} THEN {_PAIR} END AS pair
-    FROM revisions AS row WHERE id IN (SELECT value FROM json_each(?4)) ORDER BY id LIMIT -1)"""  # noqa: S608
+    FROM (SELECT id, CASE WHEN {_IS_ENCODABLE} THEN {_KEY_VALUE_SQL} END AS pair
+    FROM revisions AS row WHERE id IN (SELECT value FROM json_each(?4)) LIMIT -1)"""  # noqa: S608
 
 
 class EncodedKeyValues(NamedTuple):
@@ -166,7 +167,7 @@ def read_range_through_cache(
     if max(map(len, fields.values()), default=0) > max_bytes + ROW_OVERHEAD_BYTES:
         return None
     if len(fields) < len(row_ids):
-        encoded = _encode_fields(session, sorted(set(row_ids).difference(fields)), max_bytes)
+        encoded = _encode_fields(session, [row_id for row_id in row_ids if row_id not in fields], max_bytes)
         if encoded is None:
             return None
         row_cache.add(encoded)
@@ -174,13 +175,13 @@ def read_range_through_cache(
     return EncodedKeyValues(len(row_ids), last_key or b"", b"".join(map(fields.__getitem__, row_ids)))
 
 
-def _encode_fields(session: SqlConnection, sorted_ids: list[int], max_bytes: int) -> dict[int, bytes] | None:
+def _encode_fields(session: SqlConnection, row_ids: list[int], max_bytes: int) -> dict[int, bytes] | None:
     """Return the RangeResponse field of each of these rows, or None if SQLite cannot encode one."""
-    bindings = _FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), json.dumps(sorted_ids)
-    ((are_encodable, sizes_json, data),) = session.execute(_FIELDS_SQL, bindings)
+    bindings = _FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), json.dumps(row_ids)
+    ((are_encodable, ids_json, sizes_json, data),) = session.execute(_FIELDS_SQL, bindings)
     if not are_encodable:
         return None
-    return dict(zip(sorted_ids, map(BytesIO(data).read, json.loads(sizes_json)), strict=True))
+    return dict(zip(json.loads(ids_json), map(BytesIO(data).read, json.loads(sizes_json)), strict=True))
 
 
 # --- rows for HashKV ------------------------------------------------------------------------------

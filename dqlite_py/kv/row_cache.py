@@ -1,7 +1,7 @@
 """The cache of encoded history rows, which lets a repeated list read only the index.
 
-A list costs about half as much if its rows are cached, and a third more if it must add them. The
-cache therefore serves only lists that repeat soon enough for their rows to still be there.
+A list that must add its rows costs more than one without the cache. The cache therefore serves only
+lists that repeat soon enough for their rows to still be there.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAX_CACHED_BYTES: Final = 16 << 20
 ENTRY_OVERHEAD_BYTES: Final = 130  # the id, the bytes object and the slot of the dictionary
 
 
-class _List(NamedTuple):
+class _ListProgress(NamedTuple):
     page_key: bytes  # the first key of the latest page
     began_at_bytes: int  # the total size of all pages before this list began
     is_repeated: bool
@@ -33,7 +33,7 @@ class EncodedRowCache:
     def __init__(self) -> None:
         self._fields: dict[int, bytes] = {}
         self.size_bytes = 0
-        self._lists: dict[bytes, _List] = {}  # by range end, which all pages of a list share
+        self._lists: dict[bytes, _ListProgress] = {}  # by range end, which all pages of a list share
         self._listed_bytes = 0
         self._lock = Lock()
 
@@ -51,7 +51,7 @@ class EncodedRowCache:
                 current = known._replace(page_key=key)
             else:
                 is_repeated = known is not None and self._listed_bytes - known.began_at_bytes <= MAX_CACHED_BYTES
-                current = _List(key, self._listed_bytes, is_repeated)
+                current = _ListProgress(key, self._listed_bytes, is_repeated)
             self._lists[range_end] = current
             if len(self._lists) > MAX_CACHED_RANGES:
                 del self._lists[next(iter(self._lists))]

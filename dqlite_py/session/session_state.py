@@ -58,7 +58,7 @@ class SessionState:
         return self.state if analysis.mentions_pragma else self.counters
 
     def take_state_if_changed(self) -> sql_pb2.Connection | None:
-        """Return the connection state if it has changed without the open transaction's leader, else None.
+        """Return the connection state if the session has changed it locally in the open transaction, else None.
 
         Each change is returned only once, so that it is sent to the leader only once.
         """

@@ -31,7 +31,7 @@ def store_of(keys):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_lists_match_uncached_ones_under_writes_compactions_and_evictions(seed, monkeypatch):
+def test_lists_match_uncached_ones_under_writes_and_compactions(seed, monkeypatch):
     monkeypatch.setattr(row_cache, "MAX_CACHED_BYTES", 400_000)
     rng, etcd, oldest, cached_lists = random.Random(seed), store_of(120), 2, 0
     etcd.grant(7)
@@ -69,6 +69,18 @@ def test_a_list_that_does_not_fit_is_not_cached(monkeypatch):
     for _ in range(3):
         assert len(list_in_pages(etcd)) == 120
         assert etcd.kv.row_cache.size_bytes == 0
+
+
+def test_rewritten_keys_do_not_grow_the_cache_beyond_its_limit(monkeypatch):
+    monkeypatch.setattr(row_cache, "MAX_CACHED_BYTES", 60_000)
+    etcd = store_of(20)
+    for version in range(8):
+        value = bytes([version]) * 1000
+        for number in range(20):
+            etcd.put(b"k%03d" % number, value)
+        assert [one.value for one in list_in_pages(etcd)] == [value] * 20
+        assert etcd.kv.row_cache.size_bytes <= 60_000
+    assert etcd.kv.row_cache.size_bytes > 0
 
 
 def test_a_compaction_empties_the_cache():

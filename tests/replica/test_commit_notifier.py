@@ -132,7 +132,7 @@ def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged
 
 
 async def count_commits_applied_soon(leader, follower, writes):
-    """Return after how many sequential writes the follower applied the entry long before a heartbeat."""
+    """Write sequentially, and count the entries that the follower applies within a quarter of a tick."""
     count = 0
     for _ in range(writes):
         await put(leader, b"k")
@@ -144,13 +144,13 @@ async def count_commits_applied_soon(leader, follower, writes):
 def test_only_a_follower_with_watchers_learns_each_commit_at_once(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        watched, other = others_than(cluster, leader)
-        watched.replica.set_has_watchers(True)
+        watching, other = others_than(cluster, leader)
+        watching.replica.set_has_watchers(True)
         await put(leader, b"k")
-        assert await count_commits_applied_soon(leader, watched, 20) == 20
+        assert await count_commits_applied_soon(leader, watching, 20) == 20
         assert await count_commits_applied_soon(leader, other, 20) < 10
-        watched.replica.set_has_watchers(False)
-        assert await count_commits_applied_soon(leader, watched, 20) < 10
+        watching.replica.set_has_watchers(False)
+        assert await count_commits_applied_soon(leader, watching, 20) < 10
 
     run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
 
@@ -158,11 +158,11 @@ def test_only_a_follower_with_watchers_learns_each_commit_at_once(tmp_path: Path
 def test_a_follower_with_watchers_does_not_hold_entries_while_more_arrive(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        watched, other = others_than(cluster, leader)
-        watched.replica.set_has_watchers(True)
+        watching, other = others_than(cluster, leader)
+        watching.replica.set_has_watchers(True)
         for _ in range(50):
             await put(leader, b"k")
-        assert leader.replica.applied_index - watched.replica.applied_index <= 3
+        assert leader.replica.applied_index - watching.replica.applied_index <= 3
         assert leader.replica.applied_index - other.replica.applied_index > 10
 
     run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0, apply_delay_s=30.0))

@@ -254,7 +254,7 @@ def test_a_progress_request_is_ignored_while_a_watcher_is_unsynced() -> None:
     watching(scenario)
 
 
-def test_the_replica_is_told_whether_this_member_has_watchers() -> None:
+def test_the_hub_reports_to_the_replica_whether_it_has_watchers() -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"a", watch_id=1)

@@ -78,7 +78,7 @@ class RaftDriver:
         self._commit_notifier = CommitNotifier(self.broadcast_commit, env.limits.commit_notify_delay_s)
         self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
         self._has_watchers = False
-        self._watched_followers: set[int] = set()  # as of each member's last append response
+        self._followers_with_watchers: set[int] = set()  # as of each member's last append response
         self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
         self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
         self._has_outputs = False  # the core may have outputs
@@ -146,9 +146,9 @@ class RaftDriver:
             return
         if message.kind is _APP_RESP:
             if message.context == _HAS_WATCHERS:
-                self._watched_followers.add(message.from_)
+                self._followers_with_watchers.add(message.from_)
             else:
-                self._watched_followers.discard(message.from_)
+                self._followers_with_watchers.discard(message.from_)
         elif message.kind is _HEARTBEAT and self.on_heartbeat is not None:
             self.on_heartbeat()
         self._has_outputs = True
@@ -317,9 +317,7 @@ class RaftDriver:
         elif self._appends:
             self._write()
         elif raft.has_unsent_commit:
-            if self._watched_followers:
-                self._notify_watched_followers()
-            self._commit_notifier.schedule_notification()
+            self._announce_commit()
         if self._role_may_have_changed:
             self._role_may_have_changed = False
             self._leadership.react_to_role_change()
@@ -364,19 +362,17 @@ class RaftDriver:
             self._apply_batcher.add(applies, more_expected=more_expected and may_wait)
         if not follows:
             if self.raft.has_unsent_commit:
-                if self._watched_followers:
-                    self._notify_watched_followers()
-                self._commit_notifier.schedule_notification()
+                self._announce_commit()
             else:
                 self._commit_notifier.cancel_notification()
 
-    def _notify_watched_followers(self) -> None:
-        """Send the commit index to the followers with watchers, unless an entry in flight will soon raise it."""
-        log = self.raft.log
-        if log.committed == log.last:
-            for member_id in self._watched_followers:
+    def _announce_commit(self) -> None:
+        """Schedule a commit notification. Followers with watchers get it at once, unless an entry is in flight."""
+        if self._followers_with_watchers and self.raft.log.committed == self.raft.log.last:
+            for member_id in self._followers_with_watchers:
                 self.send_commit_index(member_id)
             self._transport.flush()
+        self._commit_notifier.schedule_notification()
 
     def _append(self, message: Message) -> None:
         """Queue the Raft core's request to persist entries or state, for the next write to the log.

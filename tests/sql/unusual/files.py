@@ -19,7 +19,7 @@ from tests.sql.unusual.servers import TIMEOUT_S
 
 SERVER_OBJECT = re.compile(r"_dqlite_(requests(_by_entry|_guard)?|changes(_kept_\d+)?|sqlite_\d+)")
 SEQUENCE_TABLE = ("table", "sqlite_sequence")
-VACUUMING_WAY = 2
+VACUUM_REMAINDER = 2  # a seed with this remainder modulo 7 selects a backup with the option vacuum
 MAX_CHILDREN = 200
 MAX_FILE_INSTRUCTIONS = 3_000_000
 
@@ -102,7 +102,7 @@ def _copy(servers, database, target, seed):
     if seed % 7 == 1:
         (servers.directory / "shell.db").unlink(missing_ok=True)
         return servers.run_command(seed, "sql", database, text=f".backup shell.db\n.open {target}\n.restore shell.db\n")
-    if seed % 7 == VACUUMING_WAY:
+    if seed % 7 == VACUUM_REMAINDER:
         try:
             back_up(servers, database, seed, "&vacuum")
         except Fault as fault:  # docs/sql.md states that only the plain backup keeps a schema with Python functions
@@ -120,7 +120,7 @@ def check_backup_and_restore(servers, database, target, seed):
         raise Fault("restore", error)
     after = contents(back_up(servers, target, seed + 1))
     uses_sequence = any("AUTOINCREMENT" in (sql or "") for _, sql, _ in before.values())
-    if seed % 7 == VACUUMING_WAY and not uses_sequence and SEQUENCE_TABLE not in after:
+    if seed % 7 == VACUUM_REMAINDER and not uses_sequence and SEQUENCE_TABLE not in after:
         before.pop(SEQUENCE_TABLE, None)  # SQLite's own VACUUM drops the table once no other table needs it
     if changed := sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key)):
         details = "\n".join(f"{key}: {before.get(key)} became {after.get(key)}" for key in changed)
