@@ -251,10 +251,13 @@ class Replica:
         return self._components.settings.sql_extensions
 
     def sql_extension_mismatches(self) -> list[Mismatch]:
-        """Compare the extensions that the members reported when last connected. Any thread may call this."""
+        """Compare the extensions that the members reported when last connected. Any thread may call this.
+
+        A permanent learner counts only once it has reported, because it may be offline for days and cannot lead.
+        """
         known = {member_id: info.sql_extensions for member_id, info in self._components.transport.peer_infos().items()}
         known[self.member_id] = self.sql_extensions.versions
-        servers = (member for member in self.members() if not member.is_witness)
+        servers = (one for one in self.members() if not one.is_witness and (one.id in known or not one.stays_learner))
         return find_mismatches([(member.name or f"{member.id:x}", known.get(member.id)) for member in servers])
 
     def common_protocol_version(self) -> int:

@@ -354,3 +354,14 @@ def test_unusable_files_are_refused_by_name(tmp_path: Path) -> None:
         assert reason in raised.value.reason
     with pytest.raises(InvalidSetting, match=str(MAX_EXTENSIONS)):
         load_extensions([vec_path()] * (MAX_EXTENSIONS + 1))
+
+
+def test_an_offline_read_replica_does_not_keep_the_schema_from_using_an_extension(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.add_read_replica(["http://offline:2380"], name="offline", token_id="token")
+        assert not await write_error(leader, CREATE, INSERT)
+        await leader.replica.add_member(["http://joining:2380"], is_learner=True, name="joining", token_id="token")
+        assert "joining" in await write_error(leader, "CREATE VIRTUAL TABLE w USING vec0(e float[2])")
+
+    play(tmp_path, scene)
