@@ -416,6 +416,7 @@ class SqlService:
             with suppress(TimeoutError, errors.NoLeader, errors.OutcomeUnknown):
                 async with asyncio.timeout(_CATCH_UP_S):
                     await self.freshness.wait_linearizable()
+            await self._replica.wait_ready()  # while a snapshot is installed, the database has no version
 
     def _is_missing(self, name: str) -> bool:
         return name != KEYSPACE_DATABASE and self._replica.databases.last_write_index(name) < 0

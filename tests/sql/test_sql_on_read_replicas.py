@@ -16,7 +16,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.join import JoiningReplica, join
-from tests.kit.simulation.scenarios import isolate, leader_of, outcome_of, run_scenario, settle_follower
+from tests.kit.simulation.scenarios import isolate, leader_of, outcome_of, run_scenario, settle_follower, slow_down
 from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica
 from tests.kit.simulation.sql_cluster import NAME, plain, statement
 
@@ -172,5 +172,27 @@ def test_the_age_covers_entries_that_are_committed_but_not_applied(tmp_path: Pat
                 await asyncio.sleep(1)
             assert await values(replica) == []
             assert replica.age_s() >= 29
+
+    run_scenario(tmp_path, scene, kind=ServedCluster)
+
+
+@pytest.mark.extended
+def test_the_data_version_is_current_while_a_snapshot_is_installed(tmp_path: Path) -> None:
+    async def data_version(member: Any, method: str) -> Any:
+        request = pb.QueryRequest(database=NAME, statement=statement("PRAGMA data_version"), consistency=pb.LOCAL)
+        return plain((await member.call(method, request)).rows[0])
+
+    async def scene(cluster: ServedCluster) -> None:
+        replica, leader = await add_replica(cluster), leader_of(cluster)
+        isolate(cluster, replica)
+        await asyncio.sleep(100)  # outlasts the retention for its first snapshot
+        for value in range(150):
+            await insert(leader, value)
+        await leader.replica.checkpoint()
+        slow_down(replica, "file", 0.3)
+        cluster.network.heal()
+        await cluster.wait_for(lambda: not replica.replica.databases.list_databases(), "the installation", 100)
+        versions = await asyncio.gather(data_version(replica, "SQL/Query"), data_version(replica, "SQL/Read"))
+        assert set(versions) == {await data_version(leader, "SQL/Read")}
 
     run_scenario(tmp_path, scene, kind=ServedCluster)
