@@ -109,3 +109,12 @@ def test_texts_are_found_where_they_are_written(tmp_path: Path) -> None:
     source = tmp_path / "source.py"
     source.write_text('A = f"no {x}"\nraise GrpcError(Code.NOT_FOUND, f"{A} here")\n')
     assert list(texts_in_source(source)) == [TEXT]
+
+
+def test_only_a_text_that_passes_on_another_errors_code_matches_any_code(tmp_path: Path) -> None:
+    source = tmp_path / "source.py"
+    source.write_text('raise GrpcError(failed.code, f"no {x} here")\n')
+    (text,) = texts_in_source(source)
+    assert text.matches("UNAVAILABLE", "no leader here")
+    assert not text.matches("UNAVAILABLE", "no leader")
+    assert not TEXT.matches("UNAVAILABLE", "no leader here")

@@ -16,6 +16,7 @@ from typing import Final
 from dqlite_py.api.error_codes import INTERNAL_STATUS, STATUS_BY_ERROR, Code
 from dqlite_py.sql.feed import NotKept
 from dqlite_py.watch import stream
+from dqlite_py.webhooks.refusals import InvalidWebhook
 
 PRODUCT: Final = Path(__file__).resolve().parents[2] / "dqlite_py"
 WILDCARD: Final = "…"
@@ -35,7 +36,7 @@ class ErrorText:
     def matches(self, code: str, text: str) -> bool:
         """Return whether a status that a client received matches this text."""
         pattern = ".*".join(map(re.escape, self.text.split(WILDCARD)))
-        return self.code == code and re.fullmatch(pattern, text, re.DOTALL) is not None
+        return self.code in (code, WILDCARD) and re.fullmatch(pattern, text, re.DOTALL) is not None
 
 
 _ELSEWHERE: Final = (
@@ -51,7 +52,7 @@ _ELSEWHERE: Final = (
     ErrorText(IN_RESPONSE, "etcdserver: no leader"),
 )
 # Suffixes that are appended to the table's text for an error.
-_CONTINUED: Final = {NotKept: f", then follow from {WILDCARD}"}
+_CONTINUED: Final = {NotKept: f", then follow from {WILDCARD}", InvalidWebhook: f": {WILDCARD}"}
 
 
 def texts_from_table() -> list[ErrorText]:
@@ -81,7 +82,8 @@ def texts_in_source(path: Path) -> Iterator[ErrorText]:
     for node in ast.walk(tree):
         match node:
             case ast.Call(func=ast.Name(id="GrpcError"), args=[ast.Attribute(attr=code), text], lineno=line):
-                found = ErrorText(code, _wording(text, values, line))
+                # In ``GrpcError(failed.code, ...)``, the code varies with the call.
+                found = ErrorText(WILDCARD if code == "code" else code, _wording(text, values, line))
             case ast.Call(func=ast.Name(id="MalformedJson"), keywords=[ast.keyword(value=text)], lineno=line):
                 found = ErrorText(Code.INVALID_ARGUMENT.name, _wording(text, values, line))
             case _:
