@@ -49,6 +49,7 @@ TESTS: Final = (
     "tests/cluster/test_member_calls.py",
     "tests/api/test_odd_requests.py",
     "tests/sql/test_sql_calls.py",
+    "tests/sql/test_sql_call_sequences.py",
     "tests/kv/test_maintenance_on_servers.py",
     "tests/cluster/test_witness.py::test_every_member_list_marks_the_witness",
     "tests/api/sql_http/test_sql_over_http.py",

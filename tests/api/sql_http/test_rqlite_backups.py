@@ -120,6 +120,16 @@ def test_a_dump_may_have_only_some_tables(follower: str, database: str, tmp_path
     assert send_request(follower, f"{url}sale,nothing").status == 404
 
 
+def test_a_dump_fails_if_a_table_cannot_be_read(follower: str, database: str) -> None:
+    script = [
+        "CREATE VIRTUAL TABLE search USING fts4(a, compress=trim, uncompress=json)",
+        "INSERT INTO search VALUES ('not JSON')",
+    ]
+    assert loaded(send_request(follower, f"/db/execute?database={database}", script))
+    response = send_request(follower, f"/db/backup?database={database}&fmt=sql")
+    assert (response.status, "SQL logic error" in response.error) == (400, True)
+
+
 def test_a_dump_of_sqlite3_with_a_full_text_index_is_added(follower: str, database: str) -> None:
     url = f"/db/load?database={database}"
     assert loaded(send_request(follower, url, f"{CONTENTLESS} CREATE TABLE t(a)".encode()))

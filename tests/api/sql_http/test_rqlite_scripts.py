@@ -16,7 +16,7 @@ import dqlite_py
 from dqlite_py import sqltext
 from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
 from harness.mixed_versions import released_server, runs_as
-from harness.processes import Cluster
+from harness.processes import Cluster, eventually
 from tests.api.sql_http.http_client import HttpResponse, query_rows, send_request
 
 pytestmark = pytest.mark.process
@@ -221,6 +221,21 @@ def test_options_of_rqlites_clients_are_accepted(send: Send) -> None:
 def test_what_is_not_implemented_is_refused(follower: str, url: str, status: int) -> None:
     response = send_request(follower, url)
     assert (response.status, bool(response.error)) == (status, True)
+
+
+def test_a_post_cannot_have_a_query_in_its_url(send: Send) -> None:
+    response = send("query", ["SELECT 1"], "q=SELECT+2")
+    assert (response.status, "GET" in response.error) == (400, True)
+
+
+def test_linearizable_timeout_limits_the_wait_for_a_leader() -> None:
+    with Cluster(size=2) as cluster:
+        cluster.start().wait_voters()
+        survivor, lost = cluster.members
+        lost.kill()
+        eventually(lambda: not survivor.client.status().leader, "the loss of the leader")
+        late = send_request(survivor.address.client, "/db/query?q=SELECT+1&linearizable_timeout=100ms")
+        assert (late.status, "linearizable_timeout" in late.error) == (504, True)
 
 
 @pytest.mark.long

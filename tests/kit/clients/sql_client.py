@@ -9,7 +9,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import sql_pb2 as pb
-from harness.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, to_rpc_failed
+from harness.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, Stream, to_rpc_failed
 from tests.kit.simulation.sql_cluster import plain, statement
 
 SERVICE = pb.DESCRIPTOR.services_by_name["SQL"]
@@ -53,15 +53,21 @@ class SqlClient:
 
     def bidi_stream(self, name: str, requests: Iterator[Any]) -> Iterator[Any]:
         """Make a bidirectional streaming call, and yield its responses."""
-        call = self._channel.stream_stream(
+        try:
+            yield from self._bidi_stub(name)(requests, timeout=TIMEOUT_S, metadata=self._metadata)
+        except grpc.RpcError as error:
+            raise to_rpc_failed(error) from None
+
+    def open_stream(self, name: str, timeout_s: float = 120.0) -> Stream:
+        """Start a bidirectional call that stays open until the caller cancels it."""
+        return Stream(self._bidi_stub(name), timeout_s, dict(self._metadata).get("token", ""))
+
+    def _bidi_stub(self, name: str) -> Any:
+        return self._channel.stream_stream(
             f"/{SERVICE.full_name}/{name}",
             request_serializer=lambda request: request.SerializeToString(),
             response_deserializer=GetMessageClass(SERVICE.methods_by_name[name].output_type).FromString,
         )
-        try:
-            yield from call(requests, timeout=TIMEOUT_S, metadata=self._metadata)
-        except grpc.RpcError as error:
-            raise to_rpc_failed(error) from None
 
     def execute(self, database: str, *statements: Any, **fields: Any) -> pb.ExecuteResponse:
         """Execute statements, each given as SQL text or as a tuple of text and parameters."""
