@@ -37,8 +37,8 @@ MUTANTS: Final = (
     Mutant(
         name="stale-users-taken-for-none",
         within="AuthCache.on_applied",
-        old="self._stale, self.is_auth_disabled = (True, False)",
-        new="self._stale = True",
+        old="self._stale, self.is_auth_disabled, self.fresh_state = (True, False, None)",
+        new="self._stale, self.fresh_state = (True, None)",
         slip="authentication is assumed to be still off",
         breaks="auth: a stale state never reports that authentication is off",
         chosen_from="design",

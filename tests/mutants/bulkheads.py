@@ -49,9 +49,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-quota-is-first-come-first-served",
-        within="FairQuota.try_acquire",
-        old="own >= free",
-        new="free <= 0",
+        within="FairQuota.is_available_to",
+        old="held.get(tenant, 0) < free",
+        new="free > 0",
         slip="only the total is compared",
         breaks="one tenant cannot use up a quota",
         chosen_from="code",

@@ -392,10 +392,19 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant("Every table that a statement may read or write is reported", ("test_sqlite_table_access",)),
         Invariant("Indexes that depend on SQLite's version are detected and rebuilt", ("test_sqlite_reindex",)),
         Invariant(
-            "No statement takes unbounded time, memory or stack; the server's statements get their memory",
+            "A statement fails at its limits of time, memory and stack; the server's statements get their memory",
             ("test_sqlite_limits", "test_sql_hostile"),
         ),
-        Invariant("Replaced functions and rewritten statements give SQLite's results", ("test_sqlite_rewrites",)),
+        Invariant("No limit changes a result", ("test_sqlite_unchanged_results",)),
+        Invariant("An error in a user's database fails only its request", ("test_errors_fail_only_requests",)),
+        Invariant(
+            "An abandoned statement blocks nothing, and changes nothing when it ends",
+            ("test_uninterruptible_statements",),
+        ),
+        Invariant(
+            "Users reach neither the server's tables nor a shared connection's settings",
+            ("test_reserved_names_and_pragmas",),
+        ),
         Invariant("Django's functions return the same results", ("test_sqlite_django_functions",)),
         Invariant("An interactive transaction commits as one batch or has no effect", ("test_replica_transactions",)),
         Invariant(
