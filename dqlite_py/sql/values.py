@@ -291,7 +291,7 @@ def encode_error(error: StatementError) -> pb.StatementError:
         statement=error.statement,
         offset=error.offset,
         # This code may come from another member without a reason. It always means that nothing ran, and that
-        # waiting helps: for the write lock, or for the end of abandoned statements.
+        # waiting for the write lock helps.
         reason=pb.Reason.LOCK_TIMEOUT if error.code == SQLITE_BUSY else error.reason,
         counters=None if error.counters is None else encode_counters(error.counters, pb.Result()),
     )
