@@ -169,6 +169,7 @@ class ReaderPool:
         if self.paused or (stop is not None and stop.cancelled):
             raise ReadInterrupted
         taken: list[_Reader] = []
+        token = None if stop is None else _CURRENT.set(stop)
         try:
             try:
                 # One call moves the reader. An embedding application reads in its main thread,
@@ -180,13 +181,14 @@ class ReaderPool:
             reader.started_s = 0.0 if self._clock is None else self._clock.now_s()
             reader.stop = stop
             if stop is not None:
-                _CURRENT.set(stop)
                 DETACH_ON_ABANDONMENT.set(partial(self._replace, reader))
             if isinstance(query, StreamedRead):
                 query.on_start(stop)
             reader.deadline_s = reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
             return self._run(reader.connection, query, first_step)
         finally:
+            if token is not None:  # a cancellation must not reach the thread's later statements
+                _CURRENT.reset(token)
             if taken:
                 if taken[0].is_abandoned:  # whatever the query has raised while it unwound
                     self._database.close_abandoned(taken[0].connection)

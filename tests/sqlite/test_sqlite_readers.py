@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from threading import Event, Thread
 
@@ -13,6 +13,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted, StatementFailed, TooManyRequests
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch
@@ -239,6 +240,14 @@ def test_a_running_query_ends_when_it_is_cancelled(database: Database) -> None:
     assert len(ends) == 1
     assert database.active_reads == 0
     assert database.read(SELECT) == [(0,)], "the connection is as before"
+
+
+def test_cancelling_a_finished_read_does_not_affect_its_thread(database: Database) -> None:
+    stop = ReadCancellation()
+    database.read(SELECT, stop=stop)
+    stop.cancelled = True
+    with closing(database.open_read_snapshot("owner", NO_SNAPSHOT_MEMORY)) as snapshot:
+        assert database.read(lambda session: snapshot.run(session, SELECT)) == [(0,)]
 
 
 def test_a_cancelled_query_does_not_begin(database: Database) -> None:
