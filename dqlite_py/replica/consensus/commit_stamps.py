@@ -83,12 +83,9 @@ class CommitStamper:
     def stamp(self, data: bytes) -> bytes:
         """Return the data of a log entry with the current cluster time prepended.
 
-        Empty data is returned unchanged. The caller must append the result to the log, or call
-        ``undo_stamp``.
+        ``data`` must not be empty. The caller must append the result to the log, or call ``undo_stamp``.
         """
         self._before = self._proposed_us, self._proposed_steps
-        if not data:
-            return data
         reading = self.read_cluster_time()
         is_stepped = False
         if reading.is_reliable:

@@ -361,9 +361,7 @@ class SnapshotSender:
             async with timer:
                 self._abort_timers.add(timer)
                 await self._transfer(to, stage)
-        except TimeoutError:
-            if not timer.expired():
-                raise
+        except TimeoutError:  # only from the timer: peer calls and file jobs raise DqliteError
             return False
         finally:
             self._abort_timers.discard(timer)

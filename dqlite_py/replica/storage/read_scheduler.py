@@ -209,11 +209,10 @@ class _UserQueue:
         return connection
 
     def _caught_up(self, connection: _ConnectionQueue) -> None:
-        if connection in self._held_back:
-            del self._held_back[connection]
-            connection.clock_s = max(connection.clock_s, self._now_s)
-            self._queue(connection)
-            self._serve()
+        del self._held_back[connection]
+        connection.clock_s = max(connection.clock_s, self._now_s)
+        self._queue(connection)
+        self._serve()
 
 
 class ReadScheduler:
