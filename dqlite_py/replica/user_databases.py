@@ -249,7 +249,7 @@ class UserDatabases:
                     return bytes(msgpack.packb(self._env.applied.index))
                 return await self._commit(entries.encode_drop_database(hosted.record.creation_index))
             finally:
-                if self._proposed == before:  # pragma: no cover - concurrent drop
+                if self._proposed == before:
                     open_gate()
                 else:  # the entry was proposed, and may still be applied after a cancellation
                     self._env.tasks.spawn(self._open_gate_after(*self._proposed, open_gate))

@@ -468,14 +468,14 @@ class MainDatabaseFile(apsw.VFSFile):
         """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if the disk is full."""
         file, write, _ = self._direct_methods()
         result = write(file, data, len(data), offset)
-        if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
+        if result != apsw.SQLITE_OK:
             raise self._failure("written", result)
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         """Make the file durable. Raises like ``xWrite``."""
         file, _, sync = self._direct_methods()
         result = sync(file, flags)
-        if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
+        if result != apsw.SQLITE_OK:
             raise self._failure("synced", result)
 
     def _failure(self, action: str, result: int) -> apsw.Error:

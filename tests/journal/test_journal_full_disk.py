@@ -11,6 +11,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, DiskFull
 from dqlite_py.journal import AppendBatch, RaftStorage, manifest
 from dqlite_py.journal.reserve import DiskReserve
+from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import Entry, EntryKind, HardState
 from tests.kit.models.log_model import DIRECTORY, LOG, START, ModeledLog, random_step, read_all
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk, no_space
@@ -152,3 +153,87 @@ def test_the_ballast_is_released_only_as_far_as_needed() -> None:
     reserve.disk.open(f"{DIRECTORY}/file", create=True).pwrite(bytes(10 << 10), 0)
     assert reserve.ballast_size_bytes() == _BALLAST_BYTES - (10 << 10)
     assert not reserve.is_fully_allocated
+
+
+def _disk_with_reserve() -> tuple[SimulatedDisk, DiskReserve]:
+    disk = _disk()
+    disk.mkdir(LOG)
+    reserve = DiskReserve(disk, LOG, _BALLAST_BYTES)
+    reserve.refill()
+    return disk, reserve
+
+
+def test_refilling_a_complete_reserve_writes_nothing() -> None:
+    disk, reserve = _disk_with_reserve()
+    changes = disk.changes
+    reserve.refill()
+    assert disk.changes == changes
+
+
+def test_the_reserving_disk_shares_the_space_and_locks_of_the_underlying_disk() -> None:
+    disk, reserve = _disk_with_reserve()
+    assert reserve.disk.capacity_bytes(LOG) == disk.capacity
+    assert reserve.disk.free_bytes(LOG) == disk.capacity - disk.used_bytes()
+    unlock = reserve.disk.lock(f"{LOG}/lock")
+    with pytest.raises(BlockingIOError):
+        disk.lock(f"{LOG}/lock")
+    unlock()
+
+
+def test_a_write_reports_its_own_error_if_the_ballast_cannot_be_released() -> None:
+    disk, reserve = _disk_with_reserve()
+    disk.fill()
+    disk.fault = lambda operation, _: OSError(errno.EIO, "simulated") if operation == "truncate" else None
+    with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
+        reserve.disk.open(f"{DIRECTORY}/file", create=True).pwrite(bytes(10 << 10), 0)
+
+
+@pytest.mark.parametrize("taken_slots", [0, 1], ids=["alone", "another thread takes the first slot"])
+def test_an_empty_file_is_created_when_no_inode_is_left(taken_slots: int) -> None:
+    disk, reserve = _disk_with_reserve()
+    rename_errors = iter([FileNotFoundError()] * taken_slots)
+
+    def fault(operation: str, _path: str) -> OSError | None:
+        if operation == "rename":
+            return next(rename_errors, None)
+        return no_space() if operation == "create" else None
+
+    disk.fault = fault
+    reserve.disk.open(f"{DIRECTORY}/file", create=True).pwrite(b"data", 0)
+    assert disk.read(f"{DIRECTORY}/file") == b"data"
+
+
+def test_the_ballast_is_not_released_for_a_segment_that_cannot_fit() -> None:
+    disk, reserve = _disk_with_reserve()
+    spares = SpareSegmentPool(disk, reserve, LOG, 4096, 4096)
+    disk.fill()
+    disk.fault = lambda operation, _: no_space() if operation == "create" else None
+    with pytest.raises(DiskFull):
+        spares.zero_next_chunk()
+    with pytest.raises(DiskFull):
+        spares.take(2 * _BALLAST_BYTES, 0)
+    assert reserve.ballast_size_bytes() == _BALLAST_BYTES
+
+
+def test_an_oversized_segment_is_shortened_and_zeroed_for_reuse() -> None:
+    disk, reserve = _disk_with_reserve()
+    spares = SpareSegmentPool(disk, reserve, LOG, 4096, 4096)
+    disk.open(f"{LOG}/old", create=True).pwrite(b"x" * 9000, 0)
+    spares.add_for_recycling(f"{LOG}/old")
+    spares.zero_next_chunk()
+    assert spares.take(4096, 0).path == f"{LOG}/old"
+    assert disk.read(f"{LOG}/old") == bytes(4096)
+
+
+def test_an_io_error_while_a_segment_is_renamed_for_reuse_stops_the_log() -> None:
+    log = ModeledLog(_disk())
+    for index in range(1, 4):
+        log.append(index, 1, [Random(index).randbytes(9000)])
+    _fill_greedily(log.disk)
+    _prepare(log.storage)
+    log.disk.fault = lambda operation, _: OSError(errno.EIO, "simulated") if operation == "rename" else None
+    with pytest.raises(DiskFailed, match="Errno 5"):
+        log.storage.compact(replace(START, index=3, term=1))
+    log.disk.fault = None
+    with pytest.raises(DiskFailed, match="Errno 5"):
+        log.vote(2, 1)

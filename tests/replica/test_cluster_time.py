@@ -13,7 +13,7 @@ from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
-from tests.kit.simulation.loop import SimClock
+from tests.kit.simulation.loop import SimClock, VirtualLoop
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
@@ -171,3 +171,56 @@ def test_the_vote_matches_a_search_of_all_majorities() -> None:
         if agreed_s is not None:
             spans = [(min(group).seconds, max(group).seconds) for group in majorities]
             assert any(low <= agreed_s <= high for low, high in spans), f"seed {seed}"
+
+
+def test_a_lasting_disagreement_is_logged_once(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        for member in cluster.members:
+            set_clock(member, 100.0 * member.number)
+        await asyncio.sleep(NEXT_PING_S)
+        leader, counts = leader_of(cluster), []
+        for pause_s in (0.0, 5.0, 6.0, 1.0):
+            await asyncio.sleep(pause_s)
+            assert not leader.replica.cluster_time().is_reliable
+            counts.append(sum("commit time" in warning for warning in leader.warnings))
+        assert counts == [0, 0, 1, 1]
+
+    run_scenario(tmp_path, scene)
+
+
+def test_imprecise_readings_of_peer_clocks_do_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, estimate = leader_of(cluster), PeerClockEstimate()
+        now_s = leader.parts.seams.clock.now_s()
+        estimate.observe(true_s(), now_s - 2 * CLOCK_TOLERANCE_S, now_s)
+        monkeypatch.setattr(leader.transport, "peer_clock_estimate", lambda _member_id: estimate)
+        await asyncio.sleep(NEXT_PING_S)
+        assert not leader.replica.cluster_time().is_reliable
+        now_s += NEXT_PING_S
+        estimate.observe(true_s(), now_s - 0.01, now_s)
+        assert abs(error_of(leader)) < 0.01
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("pauses_s", [[2.0], [0.002] * 10], ids=["one long", "many short"])
+def test_a_pause_between_reading_the_two_clocks_is_not_taken_for_a_jump(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pauses_s: list[float]
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, remaining_s = leader_of(cluster), iter(pauses_s)
+        clock = leader.parts.seams.clock
+        await asyncio.sleep(NEXT_PING_S)
+        read_wall_s, loop = clock.wall_s, asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+
+        def read_then_pause() -> float:
+            wall_s = read_wall_s()
+            loop.stall(next(remaining_s, 0.0))
+            return wall_s
+
+        monkeypatch.setattr(clock, "wall_s", read_then_pause)
+        assert abs(error_of(leader)) < 0.01
+        assert leader.replica.cluster_time().clock_steps == 0
+
+    run_scenario(tmp_path, scene, size=1)

@@ -287,3 +287,16 @@ def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_p
         assert [entry.index for entry in leader.replica.applied_entries_after(before, 1)] == [before + 1]
 
     run_scenario(tmp_path, scene)
+
+
+def test_an_entry_that_was_already_observed_does_not_turn_the_commit_time_back(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await write(cluster)
+        older = leader.replica.applied_entries_after(leader.replica.applied_index - 1, 1)
+        await write(cluster)
+        newest = leader.replica.last_commit
+        leader.parts.stamper.observe_committed(older)
+        assert leader.replica.last_commit == newest
+
+    run_scenario(tmp_path, scene, size=1)

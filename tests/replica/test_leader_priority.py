@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from dqlite_py.errors import PeerUnreachable, RequestTimeout
@@ -249,3 +250,29 @@ def test_a_stopping_leader_passes_over_a_preferred_server_that_lags(tmp_path: Pa
         assert first.raw.leader_id == weak.number
 
     run_with(tmp_path, (1, 0, 1), scene)
+
+
+def test_a_server_that_has_led_for_long_returns_after_the_shortest_probation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        monkeypatch.setattr(leader_priority, "STABLE_LEADERSHIP_S", PROBATION_S)
+        best = cluster.members[2]
+        await becomes_leader(cluster, best)
+        await keeps_leading(best, PROBATION_S)
+        await best.crash()
+        await cluster.wait_for(lambda: cluster.leader, "another leader")
+        await best.start()
+        await becomes_leader(cluster, best)
+
+    run_with(tmp_path, (1, 1, 2), scene)
+
+
+def test_a_late_notice_of_a_manual_transfer_does_not_end_the_current_hold(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        first, second, _ = cluster.members
+        for term in (first.replica.term, first.replica.term - 1):
+            await second.replica.call_member(first.number, HOLD_CALL, msgpack.packb([term]), 1.0)
+        await keeps_leading(first)
+
+    run_with(tmp_path, (1, 1, 2), scene)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import NoLeader, OutcomeUnknown, RequestRefused, TooManyRequests
+from dqlite_py.errors import NoLeader, OutcomeUnknown, RequestRefused, RequestTimeout, RequestTooLarge, TooManyRequests
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
@@ -131,3 +131,35 @@ def test_each_write_takes_effect_as_its_result_says_under_partitions_and_cancell
                 assert isinstance(result, rpc.PutResponse if key in stored else RequestRefused)
 
     run_scenario(tmp_path, scene, seed=seed, limits=replace(LIMITS, max_inline_job_bytes=0))
+
+
+def test_an_error_in_sending_a_waiting_write_fails_only_that_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await cluster.settle()
+        follower = others_than(cluster, leader_of(cluster))[0]
+        writes = start_puts(follower, 4)
+        await asyncio.sleep(0)
+
+        def fail_once(*_: object) -> None:
+            monkeypatch.undo()
+            raise RequestTooLarge
+
+        monkeypatch.setattr(follower.parts.router.forwarder, "forward", fail_once)
+        await asyncio.wait(writes.values())
+        assert isinstance(writes.pop(list(writes)[LIMITS.write_window_commands]).exception(), RequestTooLarge)
+        assert await versions(follower) == dict.fromkeys(writes, 1)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_only_a_limited_number_of_calls_wait_for_a_leader(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member = cluster.members[0]
+        isolate(cluster, member)
+        await cluster.wait_for(lambda: not member.replica.leader_id, "the loss of the leader")
+        outcomes = await asyncio.gather(*map(member.replica.databases.create, "ab"), return_exceptions=True)
+        assert [type(outcome) for outcome in outcomes] == [RequestTimeout, TooManyRequests]
+
+    run_scenario(tmp_path, scene, limits=replace(LIMITS, max_backlog_requests=1))

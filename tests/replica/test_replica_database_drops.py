@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import DatabaseNotFound, RequestTimeout
-from tests.kit.simulation.cluster import SimCluster
+from dqlite_py.errors import (
+    DatabaseNotFound,
+    RequestTimeout,
+)
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.scenarios import (
     assert_identical,
     leader_of,
@@ -119,3 +123,34 @@ def test_a_member_may_be_stopped_while_it_closes_a_dropped_database(tmp_path: Pa
         assert leader.dropped
 
     run_scenario(tmp_path, scene)
+
+
+def test_a_conditional_drop_spares_a_database_that_was_written(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        databases = leader.replica.databases
+        await databases.create("empty")
+        await databases.drop_if_unwritten("empty")
+        await databases.drop_if_unwritten("app")
+        assert [status.name for status in databases.list_databases()] == ["app"]
+        await write(leader, "app", "INSERT INTO t(b) VALUES(1)")
+
+    run_scenario(tmp_path, scene, size=1)
+
+
+@pytest.mark.parametrize(("write_s", "expected"), [(0.2, []), (2.0, ["app"])])
+def test_a_drop_interrupts_only_writes_that_outlast_a_grace_period(
+    tmp_path: Path, write_s: float, expected: list[str]
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, interrupted = await create_database(cluster), list[str]()
+        leader.replica.databases.interrupt_writes = interrupted.append
+        undo = slow_down(leader, "writer", write_s)
+        writing = asyncio.ensure_future(write(leader, "app", "INSERT INTO t(b) VALUES(1)"))
+        await asyncio.sleep(0.05)
+        undo()
+        await leader.replica.databases.drop("app")
+        await writing
+        assert interrupted == expected
+
+    run_scenario(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, max_inline_job_bytes=0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, UPGRADE_ADVICE
+from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
@@ -107,3 +109,55 @@ def test_rejections_are_logged_once_per_burst_in_bounded_memory() -> None:
         assert strangers.should_log(f"10.0.1.{number}", "no secret", 70.0)
     assert len(strangers._last_s) == MAX_TRACKED_REJECTIONS
     assert not strangers.should_log(f"10.0.1.{number}", "no secret", 71.0)
+
+
+def test_a_member_advises_an_upgrade_if_an_unreachable_peer_is_too_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member, old, _ = cluster.members
+        monkeypatch.setattr(member.transport, "too_old_peers", lambda: frozenset((old.number,)))
+        for other in others_than(cluster, member):
+            await other.crash()
+        await wait_for_reason(cluster, member, f"{old.name} (", UPGRADE_ADVICE)
+        await cluster.wait_for(lambda: any(UPGRADE_ADVICE in text for text in member.warnings), "the warning")
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize(("witness_leads", "remedy"), [(True, "disaster-recovery.md"), (False, "status --cluster")])
+def test_a_read_replica_names_the_leader_that_it_waits_for(witness_leads: bool, remedy: str) -> None:
+    own = Member(1, "n1", (), (), is_learner=True, stays_learner=True)
+    leader = Member(2, "n2", (), (), is_learner=False, is_witness=witness_leads)
+    around: Any = SimpleNamespace(
+        leader_id=2,
+        latest=SimpleNamespace(catalog=Catalog(1, (own, leader))),
+        connected_peers=lambda: frozenset((2,)),
+        too_old_peers=frozenset,
+    )
+    wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
+    assert "n2 (2)" in wait.reason
+    assert remedy in wait.remedy
+
+
+def test_a_member_reports_the_extent_of_its_log_to_a_peer(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await cluster.settle()
+        first, second, _ = cluster.members
+        response = await first.replica.call_member(second.number, log_extent.LOG_EXTENT_CALL, b"", 1.0)
+        assert log_extent.decode(response) == log_extent.LogIndexRange(1, 1, second.last_index, second.replica.term)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_the_leader_knows_the_free_space_of_every_member(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        for member in cluster.members:
+            member.disk.free = member.number << 38
+        await asyncio.sleep(3.0)
+        leader = leader_of(cluster).replica
+        await leader.require_space_on_voters(1)
+        free_bytes = {number: report.free_bytes for number, report in leader.space_reports().items()}
+        assert free_bytes == {member.number: member.disk.free for member in cluster.members}
+
+    run_scenario(tmp_path, scene)

@@ -11,13 +11,25 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.errors import CopyRefused, TooManyRequests
+from dqlite_py.errors import (
+    CopyRefused,
+    NoLeader,
+    TooManyRequests,
+)
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
+from dqlite_py.replica.storage.file_copy import copy_database_file
 from tests.kit.simulation.cluster import SimCluster, SimReplica
-from tests.kit.simulation.scenarios import leader_of, others_than, put, put_many, run_scenario
+from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.scenarios import (
+    leader_of,
+    others_than,
+    put,
+    put_many,
+    run_scenario,
+)
 
 
 async def content(copy: DatabaseCopy) -> bytes:
@@ -159,3 +171,26 @@ def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
         (await leader.replica.copy_primary_database()).close()
 
     run_scenario(tmp_path, scene)
+
+
+def test_a_copy_ends_at_the_first_chunk_that_may_not_continue(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.checkpoint()
+        path, permissions = f"{leader.path}/copy", iter([True, False])
+        with pytest.raises(TooManyRequests):
+            copy_database_file(leader.hosted[0].db, leader.disk, path, 1024, lambda: next(permissions))
+        assert len(leader.disk.read(path)) == 1024
+
+    run_scenario(tmp_path, scene, size=1)
+
+
+def test_a_copy_is_refused_before_the_first_election(tmp_path: Path) -> None:
+    async def main() -> None:
+        cluster = SimCluster(1, tmp_path)
+        await cluster.members[0].start()
+        with pytest.raises(NoLeader):
+            await cluster.members[0].replica.copy_primary_database()
+        await cluster.stop()
+
+    run_virtual(main)

@@ -12,6 +12,7 @@ import pytest
 from dqlite_py.errors import ReadInterrupted, ServerStopped, TooManyRequests
 from dqlite_py.loop import client_context
 from dqlite_py.loop.client_context import CURRENT_CLIENT
+from dqlite_py.loop.tenants import CURRENT_TENANT, Tenant
 from dqlite_py.replica.storage import read_scheduler
 from dqlite_py.replica.storage.read_scheduler import ReadScheduler
 from dqlite_py.sqlite.readers import ReadCancellation
@@ -256,5 +257,21 @@ def test_closing_fails_the_reads_that_have_not_started() -> None:
         late = scene.submit(client, "late", SMALL_S)
         await asyncio.wait([late])
         assert isinstance(late.exception(), ServerStopped)
+
+    play(main)
+
+
+def test_idle_users_are_forgotten_but_waiting_reads_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_scheduler, "MAX_IDLE_USERS", 2)
+
+    async def main() -> None:
+        scene = SchedulerHarness()
+        CURRENT_TENANT.set(Tenant("busy", "app"))
+        flood = scene.flood(Client(), 3, BIG_S)
+        for name in ("first", "second", "third"):
+            CURRENT_TENANT.set(Tenant(name, "app"))
+            await scene.submit(Client(), name, SMALL_S)
+        assert set(scene.turns._users) == {"busy", "third"}
+        await asyncio.gather(*flood)
 
     play(main)

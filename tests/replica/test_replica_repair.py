@@ -13,7 +13,8 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.errors import CopyRefused, DamagedPage, NoIntactCopy, SnapshotDamaged
+from dqlite_py.errors import CopyRefused, CorruptFile, DamagedPage, NoIntactCopy, SnapshotDamaged
+from dqlite_py.raft import MessageKind
 from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -545,6 +546,7 @@ def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
         await member.crash()
         path = file_of(member, "etcd").removesuffix(".sqlite") + ".sums"
         member.disk.unlink(path)  # the first release wrote no checksums
+        member.disk.unlink(f"{path}-copy")
         await member.start()
         await cluster.settle()
         etcd = member.parts.databases.hosted[0]
@@ -654,3 +656,48 @@ def test_damaged_voters_stop_passing_leadership_around_although_a_read_replica_e
             await voter.crash()
 
     run_scenario(tmp_path, scene, size=2)
+
+
+def test_a_leader_that_cannot_transfer_its_leadership_is_still_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        send = leader.transport.send
+        monkeypatch.setattr(
+            leader.transport,
+            "send",
+            lambda message, **options: message.kind is MessageKind.TIMEOUT_NOW or send(message, **options),
+        )
+        damage(leader)
+        await leader.parts.scrubber.scrub_all()
+        await cluster.wait_for(lambda: wait_until_repaired(leader), "the damaged file to be replaced")
+        await asyncio.sleep(3 * QUIET.election_timeout_s)
+        assert leader.stopped_by is None
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("is_repairable", [True, False])
+def test_damage_that_a_rollback_finds_is_repaired_or_stops_the_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_repairable: bool
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        hosted = leader.hosted[-1]
+        roll_back = hosted.db.rollback_to_committed
+        error = CorruptFile(path=hosted.db.path if is_repairable else "/unknown", detail="simulated")
+
+        def fail_to_reopen() -> None:
+            monkeypatch.undo()
+            roll_back()
+            raise error
+
+        monkeypatch.setattr(hosted.db, "rollback_to_committed", fail_to_reopen)
+        leader.leadership.roll_back_speculation(hosted)
+        await cluster.wait_for(lambda: leader.stopped_by or wait_until_repaired(leader), "a repair or a stop")
+        assert leader.stopped_by is (None if is_repairable else error)
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)

@@ -7,8 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import LeaderChanged, LearnerNotReady, MemberExists, MemberNotFound, TooManyLearners
-from dqlite_py.raft import ConfChange, EntryKind, decode_conf_change
+from dqlite_py.errors import (
+    LeaderChanged,
+    LearnerNotReady,
+    MemberExists,
+    MemberNotFound,
+    TooManyLearners,
+)
+from dqlite_py.raft import ConfChange, ConfChangeKind, EntryKind, ProposalDropped, RawNode, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import decode_change_context
 from dqlite_py.replica.contract import Member
 from tests.kit.simulation.cluster import SimCluster, SimReplica
@@ -162,5 +168,26 @@ def test_a_minority_can_neither_change_members_nor_read(tmp_path: Path) -> None:
         assert isinstance(found, Exception)
         assert isinstance(await outcome_of(get(leader, b"k")), Exception)
         assert isinstance(await outcome_of(leader.replica.transfer_leadership(0)), Exception)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_removal_that_ends_after_the_demotion_has_an_unknown_outcome(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await asyncio.sleep(6.0)  # the remaining voters must have been connected for a while
+        leader, propose = leader_of(cluster), RawNode.propose_conf_change
+        leaving = others_than(cluster, leader)[0]
+
+        def drop_removals(raft: RawNode, change: ConfChange) -> None:
+            if change.kind is ConfChangeKind.REMOVE_NODE:
+                raise ProposalDropped
+            propose(raft, change)
+
+        monkeypatch.setattr(RawNode, "propose_conf_change", drop_removals)
+        with pytest.raises(LeaderChanged):
+            await leader.replica.remove_member(leaving.number)
+        assert [member.id for member in leader.replica.members() if member.is_leaving] == [leaving.number]
 
     run_scenario(tmp_path, scene)

@@ -13,7 +13,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from dqlite_py.errors import DqliteError, InvariantBroken, NewerFormat, PeerFailed, SnapshotDamaged
+from dqlite_py.errors import CopyRefused, DqliteError, InvariantBroken, NewerFormat, PeerFailed, SnapshotDamaged
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.raft import ConfState
@@ -32,7 +32,9 @@ from dqlite_py.replica.copy.snapshot_format import (
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
 from dqlite_py.replica.core import catalog, entries
 from dqlite_py.replica.core.catalog import Catalog
-from tests.kit.simulation.disk import SimulatedDisk
+from dqlite_py.replica.core.owned_tasks import FileWorker
+from tests.kit.simulation.disk import SimulatedDisk, no_space
+from tests.kit.simulation.loop import SimWorkers, run_virtual
 from tests.replica.replica_env import partial_env
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}
@@ -65,7 +67,7 @@ class InlineWorker:
         return job()
 
 
-def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
+def new_sink(disk: SimulatedDisk, worker: Any = None) -> SnapshotReceiver:
     paths = DataDir.open(disk, "/d")
     databases: Any = SimpleNamespace(
         generation=1,
@@ -74,7 +76,7 @@ def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
         base_index_file_path=lambda generation, record: paths.base_index_path(generation, record.name),
         checksum_file=lambda generation, record: ChecksumFile(disk, paths.checksums_path(generation, record.name)),
     )
-    worker: Any = InlineWorker()
+    worker = worker or InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
     return SnapshotReceiver(partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases)
 
@@ -213,3 +215,39 @@ def test_a_corrupted_entry_decodes_differently_or_raises_a_known_error(whole: by
     for length in range(1, 6):
         with pytest.raises(InvariantBroken):
             entries.decode(whole[:length])
+
+
+def new_sink_with_file_worker(disk: SimulatedDisk) -> SnapshotReceiver:
+    worker = SimWorkers(asyncio.get_running_loop(), "sink").create_worker("files")
+    return new_sink(disk, FileWorker(worker, "/d"))
+
+
+def test_a_snapshot_is_refused_until_there_is_space_for_its_files_and_directory() -> None:
+    async def main() -> None:
+        disk = SimulatedDisk(Random(0))
+        sink = new_sink_with_file_worker(disk)
+        disk.free = sum(map(len, IMAGES.values())) - 1
+        with pytest.raises(CopyRefused):
+            await sink.serve_begin(encode_header(HEAD))
+        disk.free += 1
+        disk.fault = lambda operation, _: no_space() if operation == "mkdir" else None
+        with pytest.raises(CopyRefused):
+            await sink.serve_begin(encode_header(HEAD))
+        disk.fault = None
+        assert decode_int_pair(await sink.serve_begin(encode_header(HEAD))) == (0, 0)
+
+    run_virtual(main)
+
+
+def test_a_retry_that_is_queued_behind_a_chunk_without_space_is_refused_too() -> None:
+    async def main() -> None:
+        disk, errors = SimulatedDisk(Random(0)), iter([no_space()])
+        sink = new_sink_with_file_worker(disk)
+        (_, header), (_, chunk), *_ = stream()
+        await sink.serve_begin(header)
+        disk.fault = lambda operation, _: next(errors, None) if operation == "pwrite" else None
+        outcomes = await asyncio.gather(sink.serve_chunk(chunk), sink.serve_chunk(chunk), return_exceptions=True)
+        assert [type(outcome) for outcome in outcomes] == [CopyRefused, CopyRefused]
+        assert not disk.exists("/d/db/2")
+
+    run_virtual(main)

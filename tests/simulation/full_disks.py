@@ -42,7 +42,6 @@ class ReservingMember(RepairFreeMember):
     def __init__(self, cluster: SimCluster, number: int) -> None:
         super().__init__(cluster, number)
         self.disk.capacity = CAPACITY_BYTES
-        self.warnings: list[str] = []
 
     def settings(self) -> ReplicaSettings:
         return replace(

@@ -10,8 +10,17 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import InvariantBroken, StartRefused
+from dqlite_py.vfs.checksums import page_checksum
 from dqlite_py.vfs.file_header import empty_database_image, page_count_from_header, page_size_from_header
-from dqlite_py.vfs.frames import FULL_IMAGES_LZ4, FrameBatch, decode, encode, encode_deltas, has_deltas
+from dqlite_py.vfs.frames import (
+    FULL_IMAGES_LZ4,
+    FrameBatch,
+    decode,
+    encode,
+    encode_deltas,
+    has_deltas,
+    resulting_checksums,
+)
 from dqlite_py.vfs.wal import LOST_PAGE
 from tests.kit.simulation.replicated import PAGE_SIZES
 
@@ -139,3 +148,10 @@ def test_truncated_deltas_are_refused(cut: int) -> None:
     data = encode_deltas(changed(before), dict(before.pages).__getitem__)
     with pytest.raises(InvariantBroken):
         decode(data[:cut], dict(before.pages).__getitem__)
+
+
+def test_both_encodings_reveal_the_checksums_of_their_pages() -> None:
+    batch = some_batch(512, 4)
+    expected = {number: page_checksum(number, image) for number, image in batch.pages}
+    deltas = encode_deltas(batch, lambda number: bytes(512) if number % 2 else b"")
+    assert resulting_checksums(deltas) == resulting_checksums(encode(batch)) == expected

@@ -19,7 +19,7 @@ from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow
-from tests.kit.simulation.disk import SimulatedDisk
+from tests.kit.simulation.disk import SimulatedDisk, no_space
 from tests.kit.simulation.replicated import Workload, assert_equal, create, execute, image, round_tripped, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -251,3 +251,16 @@ def test_the_overflow_is_synced_while_it_grows(tmp_path: Path, monkeypatch: pyte
         overflow.write(bytes(64 << 10), number * (64 << 10), 4096)
     assert len(synced) == 2
     overflow.clear()
+
+
+def test_an_overflow_file_that_cannot_be_unlinked_is_replaced_by_the_next_write() -> None:
+    disk = SimulatedDisk(Random(0))
+    disk.mkdir("/d")
+    overflow = WalOverflow(disk, "/d/overflow")
+    disk.fault = lambda operation, _: no_space() if operation == "unlink" else None
+    with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
+        overflow.write(b"a" * 512, 0, 512)
+    disk.fault = None
+    overflow.write(b"b" * 512, 0, 512)
+    assert overflow.read(512, 0) == b"b" * 512
+    assert disk.listdir("/d") == []

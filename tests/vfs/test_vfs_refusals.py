@@ -10,7 +10,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.errors import InvariantBroken
+from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken
 from dqlite_py.sqlite.database import Database, open_unconfigured
 from dqlite_py.vfs import frames, wal
 from dqlite_py.vfs.checksums import PageChecksums
@@ -135,3 +135,25 @@ def test_a_large_temporary_file_is_truncated_in_steps() -> None:
     file.xWrite(b"x", 3 * TRUNCATE_STEP_BYTES)
     file.xClose()
     assert left == [2 * TRUNCATE_STEP_BYTES + 1, TRUNCATE_STEP_BYTES + 1, 1]
+
+
+@pytest.mark.parametrize("call", ["_WriteCall", "_SyncCall"])
+@pytest.mark.parametrize(("result", "error"), [(apsw.SQLITE_FULL, DiskFull), (apsw.SQLITE_IOERR, DiskFailed)])
+def test_a_checkpoint_distinguishes_a_full_disk_from_a_failed_one(
+    database: Database, monkeypatch: pytest.MonkeyPatch, call: str, result: int, error: type[DiskFailed]
+) -> None:
+    monkeypatch.setattr(wal, call, lambda _address: lambda *_: result)
+    database.set_committed(execute(database, statement("CREATE TABLE t(a)")).position)
+    with pytest.raises(DiskFailed) as raised:
+        database.checkpoint()
+    assert raised.type is error
+
+
+def test_the_heap_limit_is_lifted_to_map_the_wal_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    map_call, limits = wal._MapCall, list[int]()
+    monkeypatch.setattr(apsw, "hard_heap_limit", limits.append)
+    monkeypatch.setattr(
+        wal, "_MapCall", lambda address: lambda *args: map_call(address)(*args) if limits else apsw.SQLITE_NOMEM
+    )
+    create(tmp_path, "one").close()
+    assert limits == [0]

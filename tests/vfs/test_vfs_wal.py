@@ -6,6 +6,7 @@ import random
 import struct
 from collections.abc import Iterator
 from pathlib import Path
+from threading import Event, Thread
 
 import apsw
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
 from dqlite_py.user_sql.integrity import database_problems
-from dqlite_py.vfs.frames import FrameBatch, capture_commit, inject_frames, roll_back_frames
+from dqlite_py.vfs.frames import FrameBatch, LargeCommit, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import FIRST_READ_LOCK, FRAME_HEADER_BYTES, WAL_HEADER_BYTES, WRITE_LOCK, VirtualWal
 from tests.kit.simulation.replicated import PAGE_SIZES, create, execute, image, replicate, statement
 
@@ -242,3 +243,32 @@ def test_a_batch_that_does_not_fit_is_refused(database: Database, batch: FrameBa
     with pytest.raises(InvariantBroken):
         database.inject_commit(batch)
     assert database.position() == position
+
+
+# --- retirement -------------------------------------------------------------------------------
+def test_a_retired_wal_hands_over_its_frames_and_refuses_writes() -> None:
+    wal = filled((3, 9), (4, 0))
+    commit = LargeCommit(wal=wal, dropped_frames=0, frames=[0], page_count=9)
+    successor = wal.retire(1)
+    with pytest.raises(apsw.AbortError):
+        wal.xWrite(frame_header(5, 0), WAL_HEADER_BYTES)
+    assert (wal.page_numbers, successor.page_numbers) == ([], [3])
+    assert commit.read_batch(0, 1) == FrameBatch(512, 9, ((3, PAGE),))
+
+
+def test_retiring_a_wal_waits_for_a_write_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    wal, is_writing, may_finish = filled((3, 9)), Event(), Event()
+
+    def pause(_frame: int) -> None:
+        is_writing.set()
+        may_finish.wait(10)
+
+    wal.budget_check = pause
+    writer = Thread(target=wal.xWrite, args=(frame_header(4, 9), WAL_HEADER_BYTES + STRIDE))
+    writer.start()
+    assert is_writing.wait(10)
+    monkeypatch.setattr(apsw, "sleep", lambda _ms: may_finish.set())
+    successor = wal.retire(1)
+    writer.join()
+    assert may_finish.is_set()
+    assert successor.page_numbers == [3]

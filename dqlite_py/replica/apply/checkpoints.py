@@ -434,8 +434,7 @@ class Checkpointer:
             # Readers hold old snapshots. Interrupt the oldest, and halve the allowed age after each
             # failure. At the hard limit, also interrupt reads that were interrupted before.
             patience_s = self._limits.max_reader_age_s / (1 << min(self._failures, 16))
-            # Not covered: stuck reader.
-            if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:  # pragma: no cover
+            if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:
                 patience_s = 0.0
             elif self._is_urgent or self._log_has_waited_too_long():
                 run.hosted.suspend_sql_client_reads()

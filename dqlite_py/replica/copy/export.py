@@ -284,5 +284,4 @@ class DatabaseExporter:
                 self._env.disk.unlink(path)
         except OSError as error:
             if error.errno not in NO_SPACE_ERRNOS:  # otherwise the next start deletes it
-                # Not covered: disk error.
-                raise DiskFailed(path=path, detail=str(error)) from error  # pragma: no cover
+                raise DiskFailed(path=path, detail=str(error)) from error

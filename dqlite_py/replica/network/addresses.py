@@ -100,7 +100,7 @@ class PeerUrlPublisher:
                 try:
                     await self._update(record.id)
                 except PeerUrlExists:
-                    return False  # pragma: no cover - address conflict
+                    return False
         if set(self._previous_urls) != set(self._urls):
             with suppress(DiskFull):  # the file is a hint, and the next start writes it
                 await self._env.file_worker.run(self._store)

@@ -671,7 +671,7 @@ class HostedDatabase:
             for _ in range(_FREE_WAL_TRIES if insist else 1):
                 self.db.interrupt_readers(interrupt_after_s)
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
-                if await self._try_free_wal():  # pragma: no branch - stuck reader
+                if await self._try_free_wal():
                     return
         finally:
             self.db.resume_readers()

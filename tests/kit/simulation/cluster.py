@@ -65,6 +65,7 @@ class SimReplica(Probe):
         self.disk = SimulatedDisk(random.Random(f"{cluster.seed}/disk/{number}"))
         self.path = f"/{self.name}"
         self.lives = 0
+        self.warnings: list[str] = []
         self.up = False
         self.stopped_by: BaseException | None = None
         self.stopped = asyncio.Event()
@@ -128,6 +129,7 @@ class SimReplica(Probe):
             storage_limits=SMALL_STORAGE,
             machine_for=lambda record: StatementMachine(),
             report=lambda event, fields: self._trace(f"{event} {fields}"),
+            warn=lambda event, fields: self.warnings.append(f"{event} {fields}"),
         )
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
