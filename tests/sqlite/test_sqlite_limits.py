@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import tracemalloc
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -132,13 +133,18 @@ def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
         return database.read(lambda session: run(session, "SELECT * FROM outer_view"))
 
     write(database, "CREATE VIEW outer_view AS SELECT 1")
-    for _ in range(2):  # each reader has compiled it
+    for _ in range(4):  # each of the two readers caches it on its second run
         query()
     write(database, "DROP VIEW outer_view")
     write(database, f"CREATE VIEW inner_view AS SELECT '{'a' * 100_000}' AS x")
     write(database, f"CREATE VIEW outer_view AS SELECT {', '.join(['x'] * 1000)} FROM inner_view")
-    with pytest.raises(StatementError, match="a row of the result"):
-        query()
+    tracemalloc.start()
+    try:
+        with pytest.raises(StatementError, match="a row of the result"):
+            query()
+        assert tracemalloc.get_traced_memory()[1] < BUDGET_BYTES, "the row of 100 MB is refused before it is built"
+    finally:
+        tracemalloc.stop()
 
 
 def test_the_servers_statements_succeed_while_users_fill_the_heap(database: Database, tmp_path: Path) -> None:
