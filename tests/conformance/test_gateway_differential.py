@@ -373,9 +373,12 @@ def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: ClientPair) -> None:
         ends.append(json.loads(last)["error"])
         client.close()
     ours, theirs = ends
-    assert ours["message"] == theirs["message"]
+    # etcd's gateway and its gRPC server each have a timer. If the server's fires first, it resets the stream.
+    expired, reset = "context deadline exceeded", "stream terminated by RST_STREAM with error code: CANCEL"
+    assert theirs["message"] in (expired, reset)
     assert set(theirs) <= set(ours)
     if under_test().name != "etcd":  # 3.5.1 itself sometimes returns UNKNOWN instead
+        assert ours["message"] == expired
         # 3.6 renamed grpc_code to code.
         assert (ours["grpc_code"], ours["code"], ours["http_code"]) == (4, 4, 504)
 
