@@ -51,7 +51,7 @@ def why_not_run(machine: str) -> str:
     if machine == platform.machine():
         return ""
     emulator = BINFMT / f"qemu-{EMULATED[machine]}"
-    if not emulator.exists() or "flags: F" not in emulator.read_text():
+    if not emulator.exists() or not re.search(r"flags: \w*F", emulator.read_text()):
         return f"{emulator} is not registered: apt-get install qemu-user-static"
     return ""
 
