@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency, idempotency_table
-from tests.kit.simulation.cluster import SimCluster
+from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import leader_of
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, statement
 from tests.sql.test_sql_service import COUNT, assert_identical, block_inbound, play_sql
@@ -31,8 +31,8 @@ class RetryingClients:
         self.outcomes: Counter[str] = Counter()
         self.version = 0
 
-    async def send(self, key: str, size_bytes: int) -> str:
-        member = self.rng.choice(self.cluster.members)
+    async def send(self, key: str, size_bytes: int, member: SimReplica | None = None) -> str:
+        member = member or self.rng.choice(self.cluster.members)
         try:
             response = await execute(member, statement(INSERT, (key, size_bytes)), idempotency_key=key)
         except DqliteError as error:
@@ -74,6 +74,9 @@ def test_writes_take_effect_once_and_in_order_across_failovers(
             await asyncio.sleep(1)
             old = await cluster.wait_for(lambda: cluster.leader, "a leader")
             block_inbound(cluster, old)  # its entries get out, but no acknowledgement comes back
+            if not clients.outcomes["lost"]:  # the random requests may all avoid this member
+                clients.sent.append((f"{clients.version}:seq:{clients.rng.randbytes(16).hex()}:{0:016x}", 0))
+                assert await clients.send(*clients.sent[-1], old) == "lost"
             await cluster.wait_for(lambda old=old: cluster.leader if cluster.leader is not old else None, "a failover")
             cluster.network.heal()
         await working
