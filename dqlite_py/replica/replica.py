@@ -172,6 +172,11 @@ class Replica:
         return self._components.leadership.is_serving
 
     @property
+    def leading_term(self) -> int:
+        """The term in which this member leads, or 0. It is set before any database accepts writes."""
+        return self._components.leadership.term
+
+    @property
     def is_learner(self) -> bool:
         """Whether this member is a learner."""
         catalog = self._components.catalog_history.latest.catalog

@@ -133,16 +133,18 @@ class TransactionReplayGate:
     """
 
     def __init__(self) -> None:
+        self._term = 0  # the latest term for which the delay has started
         self._ends_s = 0.0
         self._replayed: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
 
-    def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
+    def leadership_started(self, term: int) -> None:
         """Start delaying new transactions for a short time, because this member has become leader.
 
-        The delay lets clients first rerun the transactions that the leader change has aborted.
+        Only the first call for a term has an effect.
         """
-        self._ends_s = asyncio.get_running_loop().time() + REPLAY_PRIORITY_S
-        self._replayed.clear()
+        if term > self._term:
+            self._term, self._ends_s = term, asyncio.get_running_loop().time() + REPLAY_PRIORITY_S
+            self._replayed.clear()
 
     def leadership_stopped(self) -> None:
         """Stop delaying new transactions, because this member is no longer the leader."""
@@ -267,6 +269,8 @@ class LeaderTransactions:
         wait_s = math.inf if begin.anew else busy_timeout_s(begin.connection)
         # The responses to these report a verdict, which must not be provisional.
         is_pipelined = begin.pipelined and not (begin.anew or begin.reads)
+        # The listeners are notified when the keyspace has opened, but this database may open sooner.
+        self._replay_priority.leadership_started(self._replica.leading_term)
         if not begin.anew:
             await self._replay_priority.wait_for_replay(begin.database)
         try:

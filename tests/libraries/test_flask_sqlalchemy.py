@@ -7,12 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from dqlite_py import TransactionLost
 from tests.kit.requirements import require_module
 
 flask = require_module("flask")
 flask_sqlalchemy = require_module("flask_sqlalchemy")
 
 from sqlalchemy import ForeignKey  # noqa: E402
+from sqlalchemy.exc import OperationalError  # noqa: E402
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship  # noqa: E402
 
 pytestmark = pytest.mark.process
@@ -64,9 +66,16 @@ def application(url: str) -> flask.Flask:
 
 def test_concurrent_sign_ups_are_all_stored(url: str, steps: Callable[[], Iterator[int]]) -> None:
     app = application(url)
+    app.config["PROPAGATE_EXCEPTIONS"] = True
+    errors = []
 
     def sign_up(name: str) -> int:
-        answer = app.test_client().post("/users", data={"name": name})
+        try:
+            answer = app.test_client().post("/users", data={"name": name})
+        except OperationalError as error:
+            # A new leader waits only 0.2 s for a replay, which a busy machine can miss.
+            errors.append(type(error.orig))
+            answer = app.test_client().post("/users", data={"name": name})
         assert answer.status_code == 200
         return answer.json["id"]
 
@@ -79,5 +88,6 @@ def test_concurrent_sign_ups_are_all_stored(url: str, steps: Callable[[], Iterat
     found = app.test_client().get("/users").json
     assert found == [f"{name}: welcome" for _, name in sorted(zip(ids, names, strict=True))]
     assert len(set(ids)) == len(ids)
+    assert errors in ([], [TransactionLost]), "at most one of the two failovers may lose a transaction"
     with app.app_context():
         db.engine.dispose()

@@ -10,9 +10,18 @@ import pytest
 from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.user_sql.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SimCluster
-from tests.kit.simulation.scenarios import assert_identical, block_inbound, isolate, leader_of, others_than, outcome_of
+from tests.kit.simulation.scenarios import (
+    assert_identical,
+    block_inbound,
+    isolate,
+    leader_of,
+    others_than,
+    outcome_of,
+    slow_down,
+)
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
@@ -153,6 +162,35 @@ def test_a_replayed_transaction_has_priority_on_the_new_leader(tmp_path: Path) -
         await asyncio.gather(*others)
         assert order == ["lost", "other", "other"]
         await insert("nobody is waited for", anew=False)
+
+    play_sql(tmp_path, scene)
+
+
+def test_no_transaction_overtakes_a_replay_while_the_new_leader_opens_the_keyspace(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        old = leader_of(cluster)
+        survivors, order = others_than(cluster, old), []
+        for member in survivors:
+            slow_down(member, f"{PRIMARY_DATABASE}-writer", 2.0)
+
+        async def take_lock(member, *, anew: bool) -> None:
+            talk = SimTransaction(member)
+            assert (await talk.begin(anew=anew)).open
+            order.append(anew)
+            assert not (await talk.commit()).HasField("error")
+
+        await old.crash()
+        await asyncio.sleep(0.1)  # the survivors notice that the connections have closed
+        others = [asyncio.ensure_future(take_lock(member, anew=False)) for member in survivors]
+        new = await cluster.wait_for(
+            lambda: next((one for one in survivors if one.replica.leading_term), None), "another leader"
+        )
+        await asyncio.sleep(0.15)  # the others have arrived
+        assert not new.replica.is_leader
+        await take_lock(new, anew=True)
+        await asyncio.gather(*others)
+        assert order == [True, False, False]
+        assert not new.replica.is_leader, "the transactions must not wait for the keyspace, which may be damaged"
 
     play_sql(tmp_path, scene)
 
