@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.peers.contract import PREVIOUS_RELEASE
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.versions import index_of
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, tables_overlap
@@ -28,7 +27,7 @@ def widen_reads_in_mixed_cluster(reads: Sequence[pb.Read], replica: Replica) -> 
 
     That release omits the tables that a query uses only through USING or NATURAL JOIN.
     """
-    if reads and any(release.partition("+")[0] == PREVIOUS_RELEASE for release in replica.member_versions().values()):
+    if reads and any(release.partition("+")[0] == "0.3.0" for release in replica.member_versions().values()):
         for read in reads:
             read.ClearField("tables")
 
