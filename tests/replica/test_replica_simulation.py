@@ -54,27 +54,30 @@ async def _write(cluster: SimCluster, course: RunResults, client: int, until_s: 
 
 
 async def _count(cluster: SimCluster, course: RunResults, until_s: float) -> None:
-    """Increment a counter, and check that reads on random members are never stale."""
+    """Increment a counter, and check that reads on random members are never stale.
+
+    A put with an unknown outcome may take effect after later puts. It then has a newer revision.
+    """
     rng = random.Random(f"{cluster.seed}/counter")
     loop = asyncio.get_running_loop()
-    written = 0
+    written = revision = 0
+    unacknowledged: list[int] = []
     while loop.time() < until_s:
         writer, reader = rng.choice(cluster.members), rng.choice(cluster.members)
         try:
             async with asyncio.timeout(8):
                 if writer.up:
-                    value = str(written + 1).encode()
-                    await writer.kv.put(rpc_pb2.PutRequest(key=b"counter", value=value))
-                    written += 1
+                    unacknowledged.append(written + 1)
+                    response = await writer.kv.put(rpc_pb2.PutRequest(key=b"counter", value=b"%d" % (written + 1)))
+                    assert response.header.revision > revision
+                    written, revision = unacknowledged.pop(), response.header.revision
                 if reader.up and written:
-                    request = rpc_pb2.RangeRequest(key=b"counter")
-                    found = int((await reader.kv.range(request)).kvs[0].value)
-                    assert found >= written, f"stale: read {found} after {written} was acknowledged"
+                    (found,) = (await reader.kv.range(rpc_pb2.RangeRequest(key=b"counter"))).kvs
+                    assert found.mod_revision >= revision, f"stale: read {found} after revision {revision}"
+                    assert int(found.value) in ([written] if found.mod_revision == revision else unacknowledged)
                     course.reads += 1
         except (DqliteError, TimeoutError, PowerCut):
-            written += 1  # the outcome of the write is unknown
             await asyncio.sleep(0.1)
-            written -= 1
             continue
         await asyncio.sleep(rng.uniform(0, 0.05))
 
