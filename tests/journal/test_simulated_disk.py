@@ -30,6 +30,16 @@ def sectors(content: bytes) -> set[bytes]:
     return {content[at : at + SECTOR_BYTES] for at in range(0, len(content), SECTOR_BYTES)}
 
 
+def test_an_unsynced_file_does_not_outlive_its_directory() -> None:
+    for seed in range(20):
+        disk = disk_with(Random(seed))
+        write(disk, sync=False)
+        disk.rmtree("/d")
+        disk.sync_dir("")
+        disk.crash()
+        assert disk.files() == {}, f"seed {seed}"
+
+
 def test_a_file_removed_before_any_sync_may_reappear_with_any_content() -> None:
     found: list[bytes | None] = []
     for seed in range(300):

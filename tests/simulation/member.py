@@ -296,7 +296,7 @@ class SimServer(SqlReplica):
         finally:
             task.cancel()
             await asyncio.wait([task])
-        if task.cancelled():
+        if task.cancelled() or isinstance(task.exception(), PowerCut):
             raise MemberGone
         if (error := task.exception()) is not None:
             raise error

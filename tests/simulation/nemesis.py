@@ -265,7 +265,8 @@ class Nemesis:
 
     def _is_last(self, victim: SimServer) -> bool:
         """Return whether this member may have the only intact copy of a database."""
-        return any(other.is_damaged for other in self._others(victim))
+        others = self._others(victim)
+        return not others or any(other.is_damaged for other in others)
 
     async def rot_page(self, victim: SimServer) -> None:
         """Flip a bit in a running member's database file. Any read of the page must detect it."""

@@ -227,6 +227,8 @@ class SimulatedDisk:
             elif self._random.random() < 0.5:
                 self._settle(change)
         self._unsynced.clear()
+        for name in [name for name in self._durable_names if _parent(name) not in self._durable_directories]:
+            del self._durable_names[name]  # no file outlives its directory
         self._names = dict(self._durable_names)
         self._directories = set(self._durable_directories)
         self._removed.clear()
