@@ -179,7 +179,8 @@ def snapshot_on_a_nearly_full_disk(cluster: Cluster) -> None:
             assert member.running
             path.unlink(missing_ok=True)
     assert saved.returncode != 0
-    (member.address.directory / "filler").unlink()
+    for file in (member.address.directory / "filler", *member.address.directory.glob("backups/*")):
+        file.unlink()
     saved = _command(cluster, "snapshot", "save", str(path))
     assert saved.returncode == 0, saved.stderr
     _assert_serves(cluster, 0)

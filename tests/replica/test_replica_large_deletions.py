@@ -175,6 +175,7 @@ def test_a_large_deletion_is_atomic_under_faults_and_every_watcher_gets_it_once(
         await asyncio.sleep(rng.choice((0.0, 5.0)))
         for member in cluster.members:
             member.disk.unfill()
+        await cluster.wait_for(lambda: not any(m.machine.alarms for m in cluster.members), "no alarm", limit_s=5.0)
         await cluster.settle()
         outcome = (await asyncio.wait([deleting], timeout=60.0))[0] and deleting.result()
         deleting.cancel()  # its member may have crashed
