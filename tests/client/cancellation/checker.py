@@ -156,12 +156,16 @@ def _explanations(history):
     for delay, passed in enumerate(after, 1):  # a write in flight may be overtaken by reads only
         if not _only_reads(passed):
             return
-        yield f"applied {delay} steps later", [*before, *after[:delay], event, *after[delay:]]
+        if not passed.in_transaction:  # a transaction keeps its snapshot
+            yield f"applied {delay} steps later", [*before, *after[:delay], event, *after[delay:]]
 
 
 def _only_reads(event):
     if event.step.action == "execute":
-        return not event.in_transaction and bool(event.outcome[0]) and event.outcome[-1] == -1
+        sql = event.step.arguments[0]
+        if event.outcome is LOST or sql == "BEGIN" or sql.startswith("SAVEPOINT "):
+            return True  # it has written nothing
+        return bool(event.outcome[0]) and event.outcome[-1] == -1
     return event.step.action in {*READS, "forget_reads", "commit", "rollback"}
 
 
