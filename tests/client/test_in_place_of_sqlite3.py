@@ -236,7 +236,9 @@ def test_a_released_server_does_not_run_a_replaced_built_in(commit: str) -> None
             with pytest.raises(sqlite3.OperationalError, match="older version"):
                 call()
             connection.rollback()
-        assert connection.execute("SELECT * FROM other").fetchall() == []
+        # Only the server knows what a statement calls, so that connection cannot run any.
+        plain = stack.enter_context(closing(dqlite_py.connect(url)))
+        assert plain.execute("SELECT * FROM other").fetchall() == []
 
 
 @pytest.mark.parametrize("connect", ["network"], indirect=True)
