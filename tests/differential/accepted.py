@@ -12,7 +12,7 @@ from tests.differential.responses import UNKNOWN_LEASE
 from tests.differential.watches import UNWATCHED
 
 # The error prefixes for an unparsable message, in unary calls and in streams.
-MALFORMED = ("grpc: error unmarshalling request: ", "grpc: failed to unmarshal the received message ")
+MALFORMED = ("grpc: error unmarshalling request: ", "grpc: failed to unmarshal the received message")
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 TXN_ERRORS = (  # errors that prevent a transaction from running
@@ -24,6 +24,10 @@ TXN_ERRORS = (  # errors that prevent a transaction from running
 def _differs_in_parser_message(mismatch: Mismatch) -> bool:
     if mismatch.step.do == "Watch":
         return _ended_with_other_parser_message(mismatch)
+    if mismatch.step.do == "RangeStream" and mismatch.version == OLDER_ETCD:  # etcd was sent a unary Range instead
+        unary, streaming = MALFORMED
+        is_ours_malformed = mismatch.is_error(mismatch.ours, "INTERNAL", streaming)
+        return is_ours_malformed and mismatch.is_error(mismatch.theirs, "INTERNAL", unary)
     return any(
         mismatch.is_error(mismatch.ours, "INTERNAL", words) and mismatch.is_error(mismatch.theirs, "INTERNAL", words)
         for words in MALFORMED

@@ -62,9 +62,9 @@ def normalize_response(
         settled = comparable(Request(step.do, request), response)
         if isinstance(settled, tuple):
             order, response = settled
-            return {**_with_symbolic_ids(to_plain(response), observed), "sorted by": order}
+            return {**with_symbolic_ids(to_plain(response), observed), "sorted by": order}
         response = settled
-    fields = _with_symbolic_ids(to_plain(response), observed)
+    fields = with_symbolic_ids(to_plain(response), observed)
     listed = IN_ANY_ORDER.get(step.do)
     if listed is not None:
         fields[listed] = sorted(fields.get(listed, []), key=str)
@@ -97,11 +97,12 @@ def _refusal(response: RpcFailed) -> dict[str, Any]:
     return {"code": response.code, "text": response.text if ours_to_say else ""}
 
 
-def _with_symbolic_ids(value: Any, observed: ObservedState, name: str = "") -> Any:
+def with_symbolic_ids(value: Any, observed: ObservedState, name: str = "") -> Any:
+    """Return a plain value in which symbols replace the IDs that a server has chosen."""
     if isinstance(value, dict):
-        return {key: _with_symbolic_ids(one, observed, key) for key, one in value.items()}
+        return {key: with_symbolic_ids(one, observed, key) for key, one in value.items()}
     if isinstance(value, list):
-        return [_with_symbolic_ids(one, observed, name) for one in value]
+        return [with_symbolic_ids(one, observed, name) for one in value]
     if isinstance(value, bytes):
         for number, lease in enumerate(observed.leases):
             ending = b"/%x" % lease

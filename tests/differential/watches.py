@@ -17,7 +17,7 @@ import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed, to_rpc_failed
-from tests.differential.responses import to_plain
+from tests.differential.responses import to_plain, with_symbolic_ids
 from tests.differential.side import Side
 from tests.differential.steps import Step
 
@@ -66,7 +66,8 @@ class WatchStreams:
 
     def views(self) -> dict[int, Any]:
         """Return the output of each stream so far."""
-        return {number: stream.view() for number, stream in self._streams.items()}
+        observed = self._side.observed
+        return {number: with_symbolic_ids(stream.view(), observed) for number, stream in self._streams.items()}
 
     def wait_for(self, revision: int) -> None:
         """Wait until every stream has delivered the fence at ``revision``, or has ended."""
