@@ -51,6 +51,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session")
+def may_build(request: pytest.FixtureRequest) -> bool:
+    """Whether programs that are not in the cache are built."""
+    return bool(request.config.getoption("--long"))
+
+
 @pytest.fixture(autouse=True)
 def _log_records_stay_as_they_are() -> Iterator[None]:
     """Remove the handler of an embedded member, which would alter later tests' log records."""

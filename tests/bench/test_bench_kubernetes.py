@@ -127,8 +127,8 @@ class DqliteWithLongElectionTimeout(Dqlite):
 
 
 @pytest.mark.process
-def test_three_members_with_mutual_tls_pass_the_checks() -> None:
-    generator_program(build=False)
+def test_three_members_with_mutual_tls_pass_the_checks(may_build: bool) -> None:
+    generator_program(build=may_build)
     results: dict[str, Any] = {}
     measure_round(DqliteWithLongElectionTimeout(), Plan([16], 0.1, Objects(number=32)), results, print)
     assert results["kubernetes"]["dqlite"][0]["16"]["updates"] > 0

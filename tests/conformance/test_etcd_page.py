@@ -24,10 +24,10 @@ MAX_PUTS = 2000  # etcd updates its size only every 100 ms, so it can overshoot 
 
 
 @pytest.fixture(params=["here", "etcd"])
-def product(request: pytest.FixtureRequest) -> Product:
+def product(request: pytest.FixtureRequest, may_build: bool) -> Product:
     if request.param == "here":
         return Dqlite()
-    requires(real_etcd(NEWER_ETCD))
+    requires(real_etcd(NEWER_ETCD, build=may_build))
     return Etcd(NEWER_ETCD)
 
 

@@ -120,9 +120,9 @@ def _masked(text: str, line: EtcdctlCommand) -> str:
 
 
 @pytest.fixture(scope="module", params=[OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
-def version(request: pytest.FixtureRequest) -> EtcdVersion:
+def version(request: pytest.FixtureRequest, may_build: bool) -> EtcdVersion:
     """The version of etcd and its etcdctl."""
-    requires(real_etcd(request.param))
+    requires(real_etcd(request.param, build=may_build))
     found: EtcdVersion = request.param
     return found
 

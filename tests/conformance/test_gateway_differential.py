@@ -121,9 +121,9 @@ def fields_of(text: str) -> list[Any]:
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
-def clients(request: pytest.FixtureRequest) -> Iterator[ClientPair]:
+def clients(request: pytest.FixtureRequest, may_build: bool) -> Iterator[ClientPair]:
     """Both stores see the same requests through the whole module, so they stay equal."""
-    requires(real_etcd(request.param))
+    requires(real_etcd(request.param, build=may_build))
     with Cluster(under_test(), 1) as ours, Cluster(Etcd(request.param), 1) as theirs:
         pair = [HttpClient(cluster.start().members[0].address.client) for cluster in (ours, theirs)]
         yield ClientPair(pair[0], pair[1], request.param)

@@ -32,9 +32,9 @@ LEASE, OTHER, NEGATIVE, UNKNOWN = 31, 0x7FFF, -5, 404
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
-def clusters(request: pytest.FixtureRequest) -> Iterator[tuple[Cluster, Cluster]]:
+def clusters(request: pytest.FixtureRequest, may_build: bool) -> Iterator[tuple[Cluster, Cluster]]:
     """Both stores see the same writes through the whole module, so they stay equal."""
-    requires(real_etcd(request.param))
+    requires(real_etcd(request.param, build=may_build))
     with Cluster(under_test()) as ours, Cluster(Etcd(request.param), 1) as theirs:
         for cluster in (ours.start(), theirs.start()):
             for lease in (LEASE, OTHER, NEGATIVE):

@@ -21,8 +21,8 @@ SLACK_BYTES = 1  # the ID that etcd adds to a request takes nine or ten bytes
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
-def clients(request: pytest.FixtureRequest) -> Iterator[tuple[EtcdClient, EtcdClient]]:
-    requires(real_etcd(request.param))
+def clients(request: pytest.FixtureRequest, may_build: bool) -> Iterator[tuple[EtcdClient, EtcdClient]]:
+    requires(real_etcd(request.param, build=may_build))
     options = Options(extra=FLAGS)
     with Cluster(under_test(), 1, options=options) as ours, Cluster(Etcd(request.param), 1, options=options) as theirs:
         yield ours.start().members[0].client, theirs.start().members[0].client

@@ -24,8 +24,8 @@ END = b"~end"  # outside every watched range, because watchers are not ordered a
 
 
 @pytest.fixture(params=VERSIONS)
-def etcd_version(request: pytest.FixtureRequest) -> EtcdVersion:
-    requires(real_etcd(request.param))
+def etcd_version(request: pytest.FixtureRequest, may_build: bool) -> EtcdVersion:
+    requires(real_etcd(request.param, build=may_build))
     found: EtcdVersion = request.param
     return found
 

@@ -55,8 +55,8 @@ class RunningSearch:
 
 
 @pytest.fixture(scope="module", params=[OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
-def running(request: pytest.FixtureRequest) -> Iterator[RunningSearch]:
-    requires(real_etcd(request.param))
+def running(request: pytest.FixtureRequest, may_build: bool) -> Iterator[RunningSearch]:
+    requires(real_etcd(request.param, build=may_build))
     with Servers(request.param) as servers:
         found = RunningSearch(servers)
         # Only a new store has never been compacted. 3.7 accepts a compaction at 0, and then returns

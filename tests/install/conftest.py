@@ -11,12 +11,6 @@ from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.kit.requirements import requires
 
 
-@pytest.fixture(scope="session")
-def may_build(request: pytest.FixtureRequest) -> bool:
-    """Whether programs that are not in the cache are built."""
-    return bool(request.config.getoption("--long"))
-
-
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[SystemdMachine]:
     """One machine that runs systemd and has no package source."""

@@ -15,9 +15,3 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     """A single-member cluster that all tests in this directory share."""
     with Cluster(under_test(), size=1, directory=tmp_path_factory.mktemp("interop")) as cluster:
         yield cluster.start().members[0]
-
-
-@pytest.fixture(scope="session")
-def may_build(request: pytest.FixtureRequest) -> bool:
-    """Whether programs that are not in the cache are built."""
-    return bool(request.config.getoption("--long"))

@@ -87,9 +87,9 @@ def require_module(name: str) -> ModuleType:
     return pytest.importorskip(name, reason=f"requires python:{package}: {hint}")
 
 
-def real_etcd(version: EtcdVersion) -> Requirement:
+def real_etcd(version: EtcdVersion, *, build: bool) -> Requirement:
     """Return the requirement that this version of etcd, etcdctl and etcdutl is available."""
-    return Requirement(f"etcd-{version}", lambda: why_etcd_unavailable(version))
+    return Requirement(f"etcd-{version}", lambda: why_etcd_unavailable(version, build=build))
 
 
 def _succeeds(*command: str) -> bool:
@@ -108,7 +108,7 @@ def _why_no_user_namespaces() -> str:
     return "" if works else "this user cannot create them with util-linux's unshare"
 
 
-ETCD: Final = real_etcd(OLDER_ETCD)
+ETCD: Final = real_etcd(OLDER_ETCD, build=False)
 ROOT_USER: Final = Requirement("root", lambda: "" if os.geteuid() == 0 else "run as root")
 MOUNTS: Final = Requirement("mounts", _why_no_mounts)
 USER_NAMESPACES: Final = Requirement("user-namespaces", _why_no_user_namespaces)

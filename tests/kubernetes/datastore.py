@@ -18,7 +18,6 @@ from harness.products import (
     Etcd,
     Options,
     Product,
-    etcd_binary,
     why_etcd_unavailable,
 )
 from harness.tls_servers import client_flags, credentials, peer_flags, under_https
@@ -121,13 +120,11 @@ def dqlite_datastore(released: Product, ca: Authority, folder: Path) -> Datastor
 
 def newest_etcd(*, build: bool) -> Etcd:
     """Return the newest available real etcd; raise NotBuilt if there is none."""
-    try:
-        etcd_binary("etcd", NEWER_ETCD, build=build)
-    except NotBuilt:
-        if why := why_etcd_unavailable(OLDER_ETCD):
-            raise NotBuilt(f"etcd-{OLDER_ETCD}", why) from None
-        return Etcd(OLDER_ETCD)
-    return Etcd(NEWER_ETCD)
+    if not why_etcd_unavailable(NEWER_ETCD, build=build):
+        return Etcd(NEWER_ETCD)
+    if why := why_etcd_unavailable(OLDER_ETCD):
+        raise NotBuilt(f"etcd-{OLDER_ETCD}", why)
+    return Etcd(OLDER_ETCD)
 
 
 def etcd_datastore(product: Etcd, ca: Authority, folder: Path) -> Datastore:

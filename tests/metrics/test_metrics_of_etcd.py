@@ -62,8 +62,8 @@ def test_metrics_of_later_etcd_versions_are_exported_or_listed() -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("version", VERSIONS)
-def test_metrics_of_a_real_etcd_are_exported_alike_or_listed(version: EtcdVersion) -> None:
-    requires(real_etcd(version))
+def test_metrics_of_a_real_etcd_are_exported_alike_or_listed(version: EtcdVersion, may_build: bool) -> None:
+    requires(real_etcd(version, build=may_build))
     options = Options(extra=("--metrics=extensive",))
     with Cluster(Etcd(version), size=1, options=options) as cluster:
         (member,) = cluster.start().members

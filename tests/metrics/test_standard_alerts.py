@@ -184,9 +184,9 @@ def test_the_standard_alerts_fire_only_for_their_conditions(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("is_etcd", [False, True])
-def test_a_disabled_quota_is_reported_as_by_etcd(is_etcd: bool, tmp_path: Path) -> None:
+def test_a_disabled_quota_is_reported_as_by_etcd(is_etcd: bool, tmp_path: Path, may_build: bool) -> None:
     if is_etcd:
-        requires(real_etcd(NEWER_ETCD))
+        requires(real_etcd(NEWER_ETCD, build=may_build))
     options = Options(extra=("--quota-backend-bytes=-1",))
     with Cluster(Etcd(NEWER_ETCD) if is_etcd else None, size=1, options=options) as cluster:
         (member,) = cluster.start().members

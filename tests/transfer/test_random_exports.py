@@ -102,8 +102,8 @@ def test_an_export_imports_as_it_was(seed: int, tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.parametrize("version", [OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
 @pytest.mark.parametrize("seed", seeds(quick=1))
-def test_etcd_serves_and_compacts_an_export(seed, version, tmp_path, capsys) -> None:
-    requires(real_etcd(version))
+def test_etcd_serves_and_compacts_an_export(seed, version, tmp_path, capsys, may_build: bool) -> None:
+    requires(real_etcd(version, build=may_build))
     model = RandomKeyspace(seed)
     snapshot = str(exported(model, tmp_path))
     usual = {lease for lease in model.leases if lease in ETCD_3_5_LEASE_IDS}
