@@ -60,7 +60,6 @@ class Simulation:
             "check_quorum": self.random.random() < 0.5,
             "pre_vote": self.random.random() < 0.5,
             "step_down_on_removal": self.random.random() < 0.5,
-            "commit_in_vote_responses": True,  # as on a server; without it, a removal can block all elections
             "defer_commit_notices": self.random.random() < 0.5,
             "max_size_per_message_bytes": self.random.choice((1, 60, 1 << 20)),
             "max_probe_bytes": self.random.choice((0, 60, 1 << 20)),
@@ -105,6 +104,7 @@ class Simulation:
             random=self.random,
             applied=snapshot.index,
             async_storage_writes=True,
+            commit_in_vote_responses=True,  # as on a server; without it, a removal can block all elections
             is_witness=member == self.stand_in,
             **self._settings,  # type: ignore[arg-type]
         )

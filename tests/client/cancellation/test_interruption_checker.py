@@ -1,5 +1,7 @@
 """The checker lets reads overtake an interrupted write, and nothing else."""
 
+from __future__ import annotations
+
 import sqlite3
 
 import pytest
