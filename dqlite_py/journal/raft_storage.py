@@ -269,6 +269,11 @@ class RaftStorage:
             index -= 1
         return index
 
+    def last_index_of_older_segments(self) -> int:
+        """Return the highest index in any segment but the newest, or 0. Compacting beyond it frees no space."""
+        newest = max(self._readers)
+        return max((each.max_index for sequence, each in self._readers.items() if sequence != newest), default=0)
+
     # --- worker thread ----------------------------------------------------------------------------
     def compact(self, manifest: LogManifest) -> LogCompactionResult:
         """Delete the log segments that the snapshot in ``manifest`` covers completely.

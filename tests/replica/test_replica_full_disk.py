@@ -85,6 +85,33 @@ def test_reads_deletes_restarts_and_drops_work_with_all_disks_full(tmp_path: Pat
     run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
+@pytest.mark.parametrize("others_restart", [False, True])
+def test_a_member_catches_up_from_the_log_with_all_disks_full(tmp_path: Path, others_restart: bool) -> None:
+    """No disk has space for a snapshot, so the others must keep the entry that the member missed."""
+
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        absent = others_than(cluster, leader)[0]
+        await put_many(leader, "k", 3)
+        await asyncio.sleep(1.0)
+        for member in cluster.members:
+            member.disk.fill()
+        missed = absent.log.last_index() + 1
+        await absent.crash()
+        await leader.kv.delete_range(rpc.DeleteRangeRequest(key=b"k0"))
+        for member in others_than(cluster, absent) if others_restart else ():
+            await member.crash()
+            await member.start()
+        await asyncio.sleep(20.0)
+        assert max(member.log.first_index() for member in others_than(cluster, absent)) <= missed
+        await absent.start()
+        await asyncio.sleep(5.0)
+        assert await get(absent, b"k0") is None
+        assert await get(absent, b"k1")
+
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
+
+
 def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         leader = leader_of(cluster)

@@ -121,16 +121,18 @@ class Checkpointer:
         """Request a checkpoint regardless of the size of the WALs."""
         self._requested.set()
 
-    def update_space_pressure(self, is_short: bool, applied_by_all: int) -> None:
+    def update_space_pressure(self, is_short: bool, applied_by_all: int, *, is_member_absent: bool = False) -> None:
         """Record whether this member's disk is short of space.
 
         The call is cheap enough for every tick.
 
         While space is short, checkpoints run frequently, and the log is trimmed up to
-        ``applied_by_all``, which is the lowest applied index of all running members.
+        ``applied_by_all``, which is the lowest applied index of all running members. With
+        ``is_member_absent``, it is trimmed only as far as that frees a segment.
         """
         index = min(applied_by_all, self._applied.index)
         self._changes.low_space_trim_index = index if is_short else 0
+        self._changes.is_member_absent = is_member_absent
         now_s = self._clock.now_s()
         if is_short and index > self._freed_index and now_s - self._freed_s >= _FREEING_INTERVAL_S:
             self._freed_index, self._freed_s = index, now_s

@@ -141,7 +141,7 @@ class SpaceMonitor:
         all_present = all(each.id in applied or each.stays_learner for each in catalog.members)
         margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
         is_short = report.available_bytes < floor_bytes + margin_bytes
-        self._checkpointer.update_space_pressure(is_short, min(applied.values()))
+        self._checkpointer.update_space_pressure(is_short, min(applied.values()), is_member_absent=not all_present)
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
         """Record a member's free-space report, and update the ledger that admits writes.

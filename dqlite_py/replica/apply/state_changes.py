@@ -53,6 +53,7 @@ class CatalogChangeApplier:
         self.archived_index: int | None = None
         # While disk space is short, the index that all running members have applied; otherwise 0.
         self.low_space_trim_index = 0
+        self.is_member_absent = False  # that index then ignores a member that may return
         self.self_removed = asyncio.Event()  # set when this member is removed from the cluster
 
     def set_components(
@@ -200,7 +201,9 @@ class CatalogChangeApplier:
         await self._discard_snapshot(self._env.applied.index)
         limits = self._env.limits
         index = self._storage.last_index_to_compact(base, limits.catch_up_entries, limits.catch_up_bytes)
-        index = max(index, min(base, self.low_space_trim_index))
+        # On a full disk, a member that returns can catch up from the log, but not from a snapshot.
+        useful = self._storage.last_index_of_older_segments() if self.is_member_absent else base
+        index = max(index, min(base, useful, self.low_space_trim_index))
         index = min(index, self._raft.applied)  # a leader applies its own batches ahead of the core
         floor = self._snapshot_floor()
         if floor is not None:
