@@ -96,6 +96,5 @@ def refuse_misspelled_variables(environ: Mapping[str, str]) -> None:
 
 
 def _is_close_to_protected(name: str) -> bool:
-    """Apply a stricter test to a variable ``ETCD_*``, because etcd's clients and images define many."""
-    meant = nearest(name, _ALL_NAMES, TYPO_SIMILARITY)
-    return meant in PROTECTED_SETTINGS if meant else nearest(name, BACKUP_SETTINGS) is not None
+    """Match only typos in a variable ``ETCD_*``, because etcd's clients, images and backup scripts define many."""
+    return nearest(name, _ALL_NAMES, TYPO_SIMILARITY) in PROTECTED_SETTINGS

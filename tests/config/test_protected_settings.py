@@ -154,7 +154,7 @@ def test_commands_refuse_a_misspelled_variable(
     assert list(Path().iterdir()) == []
 
 
-@pytest.mark.parametrize("variable", ["ETCD_SNAPSHOT_RECIPIENT", "ETCD_SNAPSHOT", "ETCD_CERTFILE"])
+@pytest.mark.parametrize("variable", ["ETCD_SNAPSHOT_RECIPIENT", "ETCD_SNAPSHOT_SHEDULE", "ETCD_CERTFILE"])
 def test_only_the_server_checks_the_variables_of_etcd(
     variable: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
@@ -167,6 +167,7 @@ def test_only_the_server_checks_the_variables_of_etcd(
 def test_variables_of_clients_and_other_programs_are_accepted() -> None:
     ours = "CACERT CERT KEY USER ENDPOINTS SNAPSHOT_IDENTITY BACKUP_SERVICE_HOST BACKUP_PORT BACKUP_PORT_80_TCP_ADDR"
     etcds = "CA_FILE PEER_CA_FILE CA_CERT_FILE CERT ROOT_PASSWORD START_FROM_SNAPSHOT SNAPSHOT_HISTORY_LIMIT BACKUP_DIR"
+    etcds += " SNAPSHOT SNAPSHOT_FILE SNAPSHOT_PATH"
     environ = {f"DQLITE_PY_{name}": "x" for name in ours.split()} | {f"ETCD_{name}": "x" for name in etcds.split()}
     assert load({}, environ | {"DQLITE_PY_SNAPSHOT_RECIPIENT": ""}, {}).snapshots == ServerConfig().snapshots
 
