@@ -30,6 +30,8 @@ MAKE_TARGETS: Final = (
 LONG_PYTEST: Final = (
     *(sys.executable, "-m", "pytest", "--long", "--allowed-skips=tests/run/release-skips"),
     "--ignore=tests/install/test_real_k3s.py",  # `make k3s` runs it
+    # Dumping the stack of a running thread can crash Python, so only a test that hangs may reach this limit.
+    "--override-ini=faulthandler_timeout=1800",
 )
 
 Checks = Mapping[str, Sequence[str]]
