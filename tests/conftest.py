@@ -65,3 +65,11 @@ def _log_records_stay_as_they_are() -> Iterator[None]:
     for handler in logger.handlers[:]:
         if isinstance(handler, InlineFieldsHandler):
             logger.removeHandler(handler)
+
+
+@pytest.fixture(autouse=True)
+def _long_tests_leave_no_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Free a long test's reference cycles, which hold hundreds of megabytes after a simulation."""
+    yield
+    if request.node.get_closest_marker("long"):
+        gc.collect()
