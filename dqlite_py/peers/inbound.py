@@ -66,10 +66,13 @@ class InboundConnection:
         self._live = True
 
     def close(self) -> None:
-        """Close the connection, and ignore frames that have arrived but were not processed yet."""
+        """Close the connection, cancel its bulk calls, and ignore frames that were not processed yet."""
         self._live = False
         self._queue.detach()
         self._stream.close()
+        # Their caller can no longer cancel them, and each may hold a database's write lock for minutes.
+        for call_id in list(self._bulk_tasks):
+            self._cancel_bulk_call(call_id)
 
     def send(self, message: Message) -> bool:
         """Queue a Raft message for the dialer; return False if it has to be dropped."""
@@ -122,8 +125,7 @@ class InboundConnection:
     # --- calls --------------------------------------------------------------------------------
     def _serve_call(self, call_id: int, method: str, payload: bytes) -> None:
         if method == CANCEL_METHOD:
-            if (task := self._bulk_tasks.get(int.from_bytes(payload, "big"))) is not None:
-                asyncio.get_running_loop().call_soon(task.cancel)  # by then it has started
+            self._cancel_bulk_call(int.from_bytes(payload, "big"))
             return
         if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(method):
             self._put(encode_call_failure_frame(call_id, TooManyRequests()))
@@ -144,6 +146,10 @@ class InboundConnection:
             task = self._spawn(self._finish(call_id, result))
             if method.startswith(self._limits.bulk_methods):
                 self._bulk_tasks[call_id] = task
+
+    def _cancel_bulk_call(self, call_id: int) -> None:
+        if (task := self._bulk_tasks.pop(call_id, None)) is not None:
+            task.get_loop().call_soon(task.cancel)  # by then it has started
 
     def _on_call_done(self, call_id: int, result: Promise[bytes]) -> None:
         self._calls -= 1

@@ -6,11 +6,17 @@ import asyncio
 
 import pytest
 
-from dqlite_py.errors import TooManyRequests
+from dqlite_py.errors import ConnectionLost, TooManyRequests
 from dqlite_py.peers.contract import TransportLimits
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import running
 from tests.peers.test_peers_calls import pair
+
+
+async def serve_slowly(payload: bytes, finished: list[bytes]) -> bytes:
+    await asyncio.sleep(2)
+    finished.append(payload)
+    return payload
 
 
 @pytest.mark.parametrize(("request_bytes", "response_bytes"), [(2000, 0), (0, 2000)])
@@ -34,13 +40,7 @@ def test_an_abandoned_bulk_call_is_cancelled_on_the_peer(method: str, is_cancell
     async def main() -> None:
         _, one, two = pair()
         finished: list[bytes] = []
-
-        async def serve(payload: bytes) -> bytes:
-            await asyncio.sleep(2)
-            finished.append(payload)
-            return payload
-
-        two.handler.answer = lambda _from, _method, payload: serve(payload)
+        two.handler.answer = lambda _from, _method, payload: serve_slowly(payload, finished)
         async with running(one, two):
             await one.until_connected()
             call = asyncio.ensure_future(one.transport.call(2, method, b"gone", 10))
@@ -49,5 +49,25 @@ def test_an_abandoned_bulk_call_is_cancelled_on_the_peer(method: str, is_cancell
             assert await one.transport.call(2, method, b"stays", 10) == b"stays"
             await asyncio.sleep(1)
             assert sorted(finished) == ([b"stays"] if is_cancelled else [b"gone", b"stays"])
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize(("method", "is_cancelled"), [("sql.execute", True), ("other", False)])
+def test_a_bulk_call_is_cancelled_when_its_connection_breaks(method: str, is_cancelled: bool) -> None:
+    async def main() -> None:
+        net, one, two = pair()
+        finished: list[bytes] = []
+        two.handler.answer = lambda _from, _method, payload: serve_slowly(payload, finished)
+        async with running(one, two):
+            await one.until_connected()
+            call = asyncio.ensure_future(one.transport.call(2, method, b"gone", 10))
+            await asyncio.sleep(0.5)
+            net.drop_connections("member1", "member2")
+            with pytest.raises(ConnectionLost):
+                await call
+            await one.until_connected()
+            assert await one.transport.call(2, method, b"retry", 10) == b"retry"
+            assert finished == ([b"retry"] if is_cancelled else [b"gone", b"retry"])
 
     run_virtual(main)

@@ -12,7 +12,10 @@ import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.user_sql.statements import SQLITE_INTERRUPT
+from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually
+from harness.products import Dqlite
+from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SERVICE, SqlClient
 from tests.kit.simulation.sql_cluster import statement
 from tests.sql.test_sql_limits import ENDLESS
@@ -20,6 +23,7 @@ from tests.sql.test_sql_limits import ENDLESS
 pytestmark = pytest.mark.process
 
 NAME = "interrupted"
+CPU = "process_cpu_seconds_total"
 READS = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT count(*) FROM r"
 
 
@@ -89,3 +93,20 @@ def test_a_request_whose_client_disconnects_does_not_block_other_writers(cluster
                 call(request.SerializeToString(), timeout=0.5)
         with closing(SqlClient(endpoint)) as client:
             assert not client.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
+
+
+def test_a_request_whose_member_fails_does_not_block_other_writers() -> None:
+    with Cluster(Dqlite(), 3) as servers, ThreadPoolExecutor(1) as thread:
+        leader = servers.start().wait_leader()
+        follower = next(member for member in servers.members if member is not leader)
+        with closing(SqlClient(leader.address.client)) as staying, closing(SqlClient(follower.address.client)) as lost:
+            staying.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
+            assert not staying.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
+            before_s = scrape(leader).value(CPU)
+            running = thread.submit(lost.execute, NAME, ENDLESS)
+            eventually(lambda: scrape(leader).value(CPU) > before_s + 0.5, "the statement runs")
+            follower.kill()
+            with pytest.raises(RpcFailed):
+                running.result()
+            assert not staying.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
+            assert staying.query(NAME, "SELECT b FROM t") == [1]
