@@ -198,7 +198,7 @@ class LeaderTransactions:
         self._queued: set[bytes] = set()  # transactions that wait to begin and still have a client
         self._polled_members: set[int] = set()  # members with a liveness poll in flight
         self._replay_priority = TransactionReplayGate()
-        # While a writer waits for a database, this ends the transactions of disconnected clients.
+        # While a writer waits or a statement runs, this ends the transactions of disconnected clients.
         self.liveness_poller = PollWhileWaiting(self._end_abandoned)
         replica.add_leadership_listener(self._replay_priority)
         replica.register_call(TRANSACTION_BEGIN_CALL, self._serve_begin)
@@ -364,7 +364,8 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
             transaction.has_committed_rows = False
             run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
-            response = await run(transaction, request)
+            with self.liveness_poller:  # waiting writers may give up before a poll of theirs has ended
+                response = await run(transaction, request)
             transaction.temporaries.add_to_response(response)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
                 try:

@@ -14,7 +14,6 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.user_sql.statements import SQLITE_INTERRUPT
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually
-from harness.products import Dqlite
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SERVICE, SqlClient
 from tests.kit.simulation.sql_cluster import statement
@@ -95,18 +94,29 @@ def test_a_request_whose_client_disconnects_does_not_block_other_writers(cluster
             assert not client.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
 
 
-def test_a_request_whose_member_fails_does_not_block_other_writers() -> None:
-    with Cluster(Dqlite(), 3) as servers, ThreadPoolExecutor(1) as thread:
+def write_endlessly(client: SqlClient, in_transaction: bool) -> object:
+    if not in_transaction:
+        return client.execute(NAME, ENDLESS)
+    begin = pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME))
+    return list(client.transact(iter([begin, pb.TransactRequest(execute=statement(ENDLESS))])))
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_statement_whose_member_fails_does_not_block_other_writers(in_transaction: bool) -> None:
+    """The other writer gives up each attempt sooner than the leader can detect the failure."""
+    impatient = pb.Connection(busy_timeout_ms=100)
+    with ThreadPoolExecutor(1) as thread, Cluster(size=3) as servers:
         leader = servers.start().wait_leader()
         follower = next(member for member in servers.members if member is not leader)
         with closing(SqlClient(leader.address.client)) as staying, closing(SqlClient(follower.address.client)) as lost:
             staying.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
             assert not staying.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
             before_s = scrape(leader).value(CPU)
-            running = thread.submit(lost.execute, NAME, ENDLESS)
+            running = thread.submit(write_endlessly, lost, in_transaction)
             eventually(lambda: scrape(leader).value(CPU) > before_s + 0.5, "the statement runs")
             follower.kill()
             with pytest.raises(RpcFailed):
                 running.result()
-            assert not staying.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
+            insert = "INSERT INTO t(b) VALUES(1)"
+            eventually(lambda: not staying.execute(NAME, insert, connection=impatient).error.code, "the lock is free")
             assert staying.query(NAME, "SELECT b FROM t") == [1]
