@@ -246,12 +246,16 @@ class HranaHandler:
         if response_id not in self._forwarded:
             raise errors.NotRead
         chunks, producer = self._forwarded[response_id]
+        if isinstance(request, bytes):
+            chunks.task_done()  # the producer runs only during a call, through which it can be cancelled
         try:
-            reply: bytes = msgpack.packb(await chunks.get())
+            data, next_id, refusal = await chunks.get()
         except asyncio.CancelledError:
             producer.cancel()
             raise
-        chunks.task_done()
+        if not next_id:
+            chunks.task_done()
+        reply: bytes = msgpack.packb([data, next_id, refusal])
         return reply
 
     async def _produce(self, call: _Call, response_id: bytes, chunks: asyncio.Queue[list[Any]]) -> None:

@@ -1,11 +1,12 @@
-"""Hrana with client certificates and the audit log, and under the leader of an earlier release."""
+"""Hrana with client certificates and the audit log, over slow links, and under the leader of an earlier release."""
 
 from __future__ import annotations
 
 import json
 import ssl
+import time
 from contextlib import closing
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 
 import pytest
 
@@ -15,6 +16,7 @@ from harness.processes import Cluster
 from harness.tls_servers import credentials, secure_cluster
 from tests.api.hrana.hrana_client import CLOSE, HranaStream, execute, stmt, transaction_steps
 from tests.kit.clients.users import UserClient, enable_auth_with_users
+from tests.sql.test_sql_limits import ENDLESS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -57,3 +59,20 @@ def test_the_leader_may_run_an_earlier_release():
         assert stream.describe("DELETE FROM t RETURNING a")["cols"][0]["name"] == "a"
         stream.rows("COMMIT")
         assert stream.rows("SELECT a FROM t") == [(1,), (2,)]
+
+
+def test_a_forwarded_request_ends_if_its_client_leaves_between_two_chunks():
+    one_chunk = "WITH r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT 78) SELECT hex(zeroblob(1000)) FROM r"
+    with Cluster(size=3, proxied=True) as cluster:
+        leader = cluster.start().wait_leader()
+        holder, forwarder = (member for member in cluster.members if member is not leader)
+        stream = HranaStream([holder.address.client])
+        stream.rows("CREATE TABLE t (b)")
+        cluster.proxy.delay(holder.name, forwarder.name, 0.4)
+        cluster.proxy.delay(forwarder.name, holder.name, 0.4)
+        with closing(HTTPConnection(forwarder.address.client)) as connection:
+            body = {"baton": stream.baton, "requests": [execute(one_chunk), execute(ENDLESS)]}
+            connection.request("POST", "/v2/pipeline", json.dumps(body))
+            time.sleep(0.5)  # the first chunk is now in flight
+        time.sleep(1)
+        assert HranaStream([leader.address.client]).rows("INSERT INTO t VALUES (1) RETURNING b") == [(1,)]
