@@ -144,6 +144,7 @@ class StatementSupervisor:
         self.has_watchdog = False  # a watchdog chooses the statement to stop when memory is short
         self.wake_watchdog: Callable[[], None] | None = None  # set while the watchdog is idle
         self._hard_limit_bytes = 0
+        self._allowance_bytes = 0  # beyond that limit, because abandoned statements have used it up
         self._reserving: set[object] = set()  # retries that may use the reserve
         self._preempting: set[object] = set()  # retries for which all user statements stop
 
@@ -180,7 +181,7 @@ class StatementSupervisor:
             # Small statements must work even if schemas and caches have filled the budget.
             budget_bytes = self.budget_bytes
             used_bytes = max(budget_bytes, execution.start_bytes)
-            self._hard_limit_bytes = used_bytes + budget_bytes // 4
+            self._hard_limit_bytes, self._allowance_bytes = used_bytes + budget_bytes // 4, 0
         self.running.add(execution)
         self.apply_hard_heap_limit()
         if (wake := self.wake_watchdog) is not None:
@@ -230,6 +231,10 @@ class StatementSupervisor:
         """Set SQLite's hard heap limit, which applies only while a user statement runs."""
         if not self.owns_heap:
             return
+        if self.abandoned and self.running <= self.abandoned:
+            # They may keep their memory for hours. The cap stops further ones from raising the limit for ever.
+            missing_bytes = apsw.memory_used() + self.budget_bytes // 16 - self._hard_limit_bytes
+            self._allowance_bytes = min(max(0, missing_bytes), self.budget_bytes // 4)
         applied_bytes = None
         # If another thread changes the state concurrently, the last writer corrects the limit.
         while (wanted_bytes := self._wanted_limit_bytes()) != applied_bytes:
@@ -239,7 +244,7 @@ class StatementSupervisor:
     def _wanted_limit_bytes(self) -> int:
         if not self.running or self._preempting:
             return 0
-        return self._hard_limit_bytes + (self.budget_bytes // 4 if self._reserving else 0)
+        return self._hard_limit_bytes + self._allowance_bytes + (self.budget_bytes // 4 if self._reserving else 0)
 
     def retry_on_oom(self, operation: Callable[[], T]) -> T:
         """Run an internal operation, and retry it if user statements have exhausted SQLite's heap.

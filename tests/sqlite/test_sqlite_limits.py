@@ -6,7 +6,7 @@ import errno
 import os
 import tracemalloc
 from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -282,3 +282,32 @@ def test_the_lowest_cgroup_limit_counts(tmp_path: Path, cgroup: str, files: dict
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert memory_limit_bytes(str(tmp_path)) == 1000
+
+
+def fill_heap_with_an_abandoned_statement(stack: ExitStack) -> None:
+    """Allocate all memory that a statement may have, and keep it until ``stack`` closes."""
+    connection, interrupted = (
+        stack.enter_context(closing(STATEMENT_SUPERVISOR.retry_on_oom(lambda: apsw.Connection(":memory:"))))
+        for _ in range(2)
+    )
+    execution = STATEMENT_SUPERVISOR.start(interrupted, None)  # so that the watchdog cannot stop the allocations
+    stack.callback(STATEMENT_SUPERVISOR.finish, execution)
+    for size_bytes in (1 << 20, 1 << 14, 1):
+        with suppress(MemoryError, apsw.NoMemError):
+            for _ in range(1000):
+                stack.callback(connection.execute("SELECT randomblob(?)", (size_bytes,)).close, True)
+    execution.detach_connection = None  # it belongs to no database
+    execution.abandon(execution.detach)
+
+
+def test_small_statements_work_after_abandoned_ones_have_filled_the_heap(database: Database) -> None:
+    write(database, "CREATE TABLE small(a)")
+    with ExitStack() as stack:
+        fill_heap_with_an_abandoned_statement(stack)
+        STATEMENT_SUPERVISOR.apply_hard_heap_limit()  # as the watchdog does periodically
+        write(database, "INSERT INTO small VALUES (randomblob(100000))")
+        write(database, "DROP TABLE small")
+        for _ in range(10):
+            fill_heap_with_an_abandoned_statement(stack)
+            STATEMENT_SUPERVISOR.apply_hard_heap_limit()
+        assert apsw.hard_heap_limit(-1) <= 1.5 * STATEMENT_SUPERVISOR.budget_bytes
