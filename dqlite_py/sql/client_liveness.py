@@ -103,13 +103,13 @@ class PollWhileWaiting:
 
     def __init__(self, poll: Callable[[], Awaitable[None]]) -> None:
         self._poll = poll
-        self._waiting = 0
+        self.waiters = 0
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> None:
         """Register a waiter, and start the timer if it is not running."""
-        self._waiting += 1
+        self.waiters += 1
         if self._timer is None and self._task is None:
             self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._start_polling)
 
@@ -118,15 +118,15 @@ class PollWhileWaiting:
 
         If it was the last one, stop polling, and raise any exception that ``poll`` has raised.
         """
-        self._waiting -= 1
-        if not self._waiting and self._task is not None:
+        self.waiters -= 1
+        if not self.waiters and self._task is not None:
             task, self._task = self._task, None
             if not task.cancel():
                 task.result()
 
     def _start_polling(self) -> None:
         self._timer = None
-        if self._waiting:
+        if self.waiters:
             self._task = asyncio.get_running_loop().create_task(self._poll_forever())
 
     async def _poll_forever(self) -> None:

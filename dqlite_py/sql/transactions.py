@@ -175,8 +175,8 @@ class TransactionReplayGate:
 class LeaderTransactions:
     """The interactive transactions that this member holds as leader. Event loop only.
 
-    The transaction of a client that has vanished stays open until another writer waits for the
-    database. A transaction whose user loses a permission that it began with is rolled back at once.
+    The transaction of a client that has vanished is ended while it runs a statement or a writer
+    waits. A transaction whose user loses a permission that it began with is rolled back at once.
     """
 
     def __init__(
@@ -196,6 +196,7 @@ class LeaderTransactions:
         self._limits = limits
         self._open: dict[bytes, _OpenTransaction] = {}
         self._queued: set[bytes] = set()  # transactions that wait to begin and still have a client
+        self._executing: list[bytes] = []  # the transaction of each running statement
         self._polled_members: set[int] = set()  # members with a liveness poll in flight
         self._replay_priority = TransactionReplayGate()
         # While a writer waits or a statement runs, this ends the transactions of disconnected clients.
@@ -208,7 +209,9 @@ class LeaderTransactions:
     async def _end_abandoned(self) -> None:
         """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
-        for transaction_id in sorted({*self._open, *self._queued}):
+        # An idle transaction may outlast an outage of its member, as long as no writer waits.
+        is_writer_waiting = self.liveness_poller.waiters > len(self._executing)
+        for transaction_id in sorted({*self._open, *self._queued} if is_writer_waiting else self._executing):
             by_member.setdefault(self._liveness.proxy_member_id(transaction_id), []).append(transaction_id)
         for member_id, numbers in by_member.items():
             if not member_id or member_id in self._polled_members:
@@ -364,8 +367,12 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
             transaction.has_committed_rows = False
             run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
-            with self.liveness_poller:  # waiting writers may give up before a poll of theirs has ended
-                response = await run(transaction, request)
+            self._executing.append(transaction_id)
+            try:
+                with self.liveness_poller:  # waiting writers may give up before a poll of theirs has ended
+                    response = await run(transaction, request)
+            finally:
+                self._executing.remove(transaction_id)
             transaction.temporaries.add_to_response(response)
             if transaction.writer.is_pipelined and not _may_be_provisional(response):
                 try:
