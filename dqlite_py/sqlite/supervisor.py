@@ -100,6 +100,7 @@ class SupervisedStatement:
                 replace_thread()
                 STATEMENT_SUPERVISOR.abandoned.add(self)
                 self.is_abandoned = True
+                STATEMENT_SUPERVISOR.renew_allowance()
 
     @contextmanager
     def held(self) -> Iterator[bool]:
@@ -227,14 +228,18 @@ class StatementSupervisor:
             execution.stop_reason = StopReason.MEMORY
         return execution.stop_reason is not None
 
+    def renew_allowance(self) -> None:
+        """Make the next heap limit leave room beside abandoned statements, which may run for hours."""
+        missing_bytes = apsw.memory_used() + self.budget_bytes // 16 - self._hard_limit_bytes
+        # The cap stops further abandoned statements from raising the limit for ever.
+        self._allowance_bytes = min(max(0, missing_bytes), self.budget_bytes // 4)
+
     def apply_hard_heap_limit(self) -> None:
         """Set SQLite's hard heap limit, which applies only while a user statement runs."""
         if not self.owns_heap:
             return
         if self.abandoned and self.running <= self.abandoned:
-            # They may keep their memory for hours. The cap stops further ones from raising the limit for ever.
-            missing_bytes = apsw.memory_used() + self.budget_bytes // 16 - self._hard_limit_bytes
-            self._allowance_bytes = min(max(0, missing_bytes), self.budget_bytes // 4)
+            self.renew_allowance()
         applied_bytes = None
         # If another thread changes the state concurrently, the last writer corrects the limit.
         while (wanted_bytes := self._wanted_limit_bytes()) != applied_bytes:

@@ -311,3 +311,15 @@ def test_small_statements_work_after_abandoned_ones_have_filled_the_heap(databas
             fill_heap_with_an_abandoned_statement(stack)
             STATEMENT_SUPERVISOR.apply_hard_heap_limit()
         assert apsw.hard_heap_limit(-1) <= 1.5 * STATEMENT_SUPERVISOR.budget_bytes
+
+
+def test_abandonment_leaves_memory_for_small_statements_while_another_statement_runs(database: Database) -> None:
+    write(database, "CREATE TABLE beside(a)")
+    with ExitStack() as stack:
+        bystander = stack.enter_context(closing(apsw.Connection(":memory:")))
+        stack.callback(STATEMENT_SUPERVISOR.finish, STATEMENT_SUPERVISOR.start(bystander, None))
+        fill_heap_with_an_abandoned_statement(stack)
+        STATEMENT_SUPERVISOR.apply_hard_heap_limit()
+        assert apsw.hard_heap_limit(-1) - apsw.memory_used() > STATEMENT_SUPERVISOR.budget_bytes // 20
+        write(database, "INSERT INTO beside VALUES (randomblob(100000))")
+        write(database, "DROP TABLE beside")
