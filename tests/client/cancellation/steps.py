@@ -168,6 +168,14 @@ class StepRunner:
 class Sqlite3StepRunner(StepRunner):
     """Runs steps on ``sqlite3``, without open cursors or blobs, which would hold a transaction."""
 
+    def executemany(self, sql, rows):
+        """With autocommit, apply all rows or none, as docs/sql-reference.md says of the driver."""
+        if self.connection.in_transaction or self.connection.isolation_level is not None:
+            return super().executemany(sql, rows)
+        with self.connection:
+            self.connection.execute("BEGIN")
+            return super().executemany(sql, rows)
+
     def open(self, sql):
         self._cursor = self.connection.execute(sql).fetchall()
 

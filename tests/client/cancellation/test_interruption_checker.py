@@ -47,3 +47,13 @@ def test_a_transaction_that_writes_nothing_may_overtake_the_write():
 def test_the_write_may_not_follow_a_write_or_change_a_snapshot(event):
     with pytest.raises(AssertionError, match="not applied"):
         check_history(late_write_around(event), open_model)
+
+
+@pytest.mark.parametrize(("in_transaction", "kept_rows"), [(False, 0), (True, 1)])
+def test_a_failed_executemany_keeps_earlier_rows_only_in_a_transaction(in_transaction, kept_rows):
+    step = Step("executemany", ("INSERT INTO t(rowid) VALUES(?)", ((1,), (1,))))
+    history = [executed("BEGIN", ([], [], -1), in_transaction=True)] if in_transaction else []
+    history.append(HistoryEvent(step, ("error", "UNIQUE constraint failed: t.rowid"), in_transaction))
+    check_history([*history, counted(kept_rows, in_transaction=in_transaction)], open_model)
+    with pytest.raises(AssertionError, match="no interruption"):
+        check_history([*history, counted(1 - kept_rows, in_transaction=in_transaction)], open_model)
