@@ -286,7 +286,8 @@ def run_random_steps(cluster: Sequence[Machine], random: Random, restart_share: 
         with failing_call(call, random.randrange(6), error):
             machine.certificate("rotate-ca", step)
         assert_members_trust_each_other(cluster)
-        if random.random() < restart_share:
+        # After the last machine has finished, a further `trust` would begin the next rotation.
+        if random.random() < restart_share and any(first_ca in each.files()["ca.crt"] for each in cluster):
             victim = random.choice(cluster)
             victim.server.kill()
             machine.certificate("rotate-ca", random.choice(ROTATION_STEPS))
