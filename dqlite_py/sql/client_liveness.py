@@ -1,8 +1,9 @@
 """Detection of transactions whose clients have disconnected from another member.
 
 When a member fails, its clients disappear without notice. Their transactions, open or queued, would
-block other writers until the idle timeout. So while a writer waits or a statement runs, the leader
-polls the member that each transaction came through. A client that is merely slow counts as connected.
+block other writers until the idle timeout. So while a writer waits, the leader polls the member that
+each transaction came through. Otherwise it polls only for transactions that are running a statement.
+A client that is merely slow counts as connected.
 """
 
 from __future__ import annotations

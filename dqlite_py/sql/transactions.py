@@ -175,8 +175,10 @@ class TransactionReplayGate:
 class LeaderTransactions:
     """The interactive transactions that this member holds as leader. Event loop only.
 
-    The transaction of a client that has vanished is ended while it runs a statement or a writer
-    waits. A transaction whose user loses a permission that it began with is rolled back at once.
+    The leader ends the transaction of a lost client if that transaction is running a statement, or
+    if a writer waits for any database.
+
+    A transaction whose user loses a permission that it began with is rolled back at once.
     """
 
     def __init__(
