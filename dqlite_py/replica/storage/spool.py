@@ -53,6 +53,9 @@ class ResultSpool:
             require_temporary_space(self._disk, directory, len(data))
             with closing(self._disk.open(self._path, create=not self._exists)) as file:
                 self._exists = True
+                if self._closed:  # ``close`` may have run before there was a file to delete
+                    self._unlink()
+                    raise ReadInterrupted
                 file.pwrite(data, self._size_bytes)
         except OSError as error:  # pragma: no cover - disk error
             if self._closed:
@@ -86,4 +89,8 @@ class ResultSpool:
 
     async def _remove(self) -> None:
         with suppress(DiskFull):  # the next start deletes it
-            await self._files.run(lambda: self._disk.unlink(self._path))
+            await self._files.run(self._unlink)
+
+    def _unlink(self) -> None:
+        with suppress(FileNotFoundError):  # ``append`` and ``close`` can both delete the file
+            self._disk.unlink(self._path)
