@@ -12,7 +12,7 @@ from dqlite_py.api import metrics_binding
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.gateway import JsonGateway
 from dqlite_py.api.health_pages import HealthPages
-from dqlite_py.api.hrana.paths import FORWARD_CALL, is_hrana_path
+from dqlite_py.api.hrana.paths import CANCEL_CALL, FORWARD_CALL, is_hrana_path
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
 from dqlite_py.api.metrics_binding import ServerCounters
@@ -126,8 +126,17 @@ class LazyHranaHandler(PathHandler):
             self._handler = self._handler or self._create(handler_class)
         await self._handler(request, response)
 
-    async def serve_forwarded(self, payload: bytes) -> bytes:
-        """Serve a request that another member has forwarded."""
+    def register_calls(self, replica: Replica) -> None:
+        """Serve the requests that other members forward."""
+        replica.register_call(FORWARD_CALL, self._serve_forwarded)
+        replica.register_call(CANCEL_CALL, self._cancel_forwarded)
+
+    async def _cancel_forwarded(self, response_id: bytes) -> bytes:
+        if self._handler is not None:
+            self._handler.cancel_forwarded(response_id)
+        return b""
+
+    async def _serve_forwarded(self, payload: bytes) -> bytes:
         if self._handler is None:
             raise PeerUnreachable  # the stream ended with an earlier process
         return await self._handler.serve_forwarded(payload)
@@ -171,7 +180,7 @@ class ServerPorts:
         self._status = StatusSite(status_sources, authenticator, token)
         self.run_sampler = self._status.history.run
         self._hrana = self._build_hrana(authenticator, services, replica)
-        replica.register_call(FORWARD_CALL, self._hrana.serve_forwarded)
+        self._hrana.register_calls(replica)
         self._clients = ClientPortServer(
             self._routes,
             self._build_web_apps(pages, authenticator),

@@ -19,7 +19,7 @@ from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.api.hrana.batons import SECRET_BYTES, Baton
 from dqlite_py.api.hrana.failures import HranaError
-from dqlite_py.api.hrana.paths import FORWARD_CALL, PATH_PATTERN
+from dqlite_py.api.hrana.paths import CANCEL_CALL, FORWARD_CALL, PATH_PATTERN
 from dqlite_py.api.hrana.pipeline import Output, SendChunk, run_cursor, run_pipeline, run_single_request
 from dqlite_py.api.hrana.requests import Body, Request, decode_body, decode_single_request
 from dqlite_py.api.hrana.streams import Stream, StreamRegistry
@@ -48,6 +48,8 @@ DECODED_SIZE_FACTOR: Final = 4
 OFFLOAD_THRESHOLD_BYTES: Final = 16 << 10
 FORWARDED_CHUNK_BYTES: Final = 256 << 10
 FORWARD_TIMEOUT_S: Final = 3600.0  # statements have their own limits, and a failed member breaks the call
+CANCEL_TIMEOUT_S: Final = 5.0
+_RESPONSE_ID_KEY: Final = "response-id"  # in the metadata, because 0.3.0 accepts no further field in a call
 _JSON_HEADERS: Final = [("content-type", JSON_CONTENT_TYPE)]  # JavaScript's client accepts no charset
 # Without a token, Rust's client sends the first of these, and Python's libsql-client the second.
 _NO_CREDENTIALS: Final = frozenset({"Bearer", "Bearer None"})
@@ -216,6 +218,20 @@ class HranaHandler:
     # --- forwarding -----------------------------------------------------------------------------
     async def _forward(self, member_id: int, call: _Call, send: SendChunk) -> bool:
         """Run a request on another member. Return False if that member is gone and has received nothing."""
+        response_id = secrets.token_bytes(SECRET_BYTES)  # chosen here, as the client can leave before the first reply
+        identified = call._replace(metadata={**call.metadata, _RESPONSE_ID_KEY: response_id})
+        try:
+            return await self._relay_chunks(member_id, identified, send)
+        except BaseException:
+            self._tasks.create_task(self._request_cancellation(member_id, response_id))
+            raise
+
+    async def _request_cancellation(self, member_id: int, response_id: bytes) -> None:
+        # A member that is unreachable or runs 0.3.0 ends the request after STALL_TIMEOUT_S.
+        with suppress(errors.DqliteError):
+            await self._replica.call_member(member_id, CANCEL_CALL, response_id, CANCEL_TIMEOUT_S)
+
+    async def _relay_chunks(self, member_id: int, call: _Call, send: SendChunk) -> bool:
         ask = partial(self._replica.call_member, member_id, FORWARD_CALL, timeout_s=FORWARD_TIMEOUT_S)
         response_id = b""
         while True:
@@ -237,26 +253,39 @@ class HranaHandler:
     async def serve_forwarded(self, payload: bytes) -> bytes:
         """Start a forwarded request, or continue the response with the given ID, and return its next chunk."""
         request = msgpack.unpackb(payload)
-        response_id = request if isinstance(request, bytes) else secrets.token_bytes(SECRET_BYTES)
-        if not isinstance(request, bytes):
-            chunks: asyncio.Queue[list[Any]] = asyncio.Queue(1)
-            producer = self._tasks.create_task(self._produce(_Call(*request), response_id, chunks))
-            producer.add_done_callback(lambda _task: self._forwarded.pop(response_id))
-            self._forwarded[response_id] = chunks, producer
+        response_id = request if isinstance(request, bytes) else self._start_forwarded(_Call(*request))
         if response_id not in self._forwarded:
             raise errors.NotRead
-        chunks, producer = self._forwarded[response_id]
+        chunks, _ = self._forwarded[response_id]
         if isinstance(request, bytes):
-            chunks.task_done()  # the producer runs only during a call, through which it can be cancelled
+            chunks.task_done()  # the producer runs only during a call, which ends if the other member fails
         try:
             data, next_id, refusal = await chunks.get()
         except asyncio.CancelledError:
-            producer.cancel()
+            self.cancel_forwarded(response_id)
             raise
         if not next_id:
             chunks.task_done()
         reply: bytes = msgpack.packb([data, next_id, refusal])
         return reply
+
+    def cancel_forwarded(self, response_id: bytes) -> None:
+        """Interrupt a forwarded request, as if its client had disconnected. Do nothing if it has ended."""
+        if response_id in self._forwarded:
+            _, producer = self._forwarded[response_id]
+            if not producer.cancelling():  # a second cancellation would interrupt the cleanup
+                producer.cancel()
+
+    def _start_forwarded(self, call: _Call) -> bytes:
+        """Start a forwarded request, and return the ID of its response."""
+        metadata = dict(call.metadata)
+        chosen = metadata.pop(_RESPONSE_ID_KEY, None)  # removed, because calls without metadata are faster
+        response_id = chosen if isinstance(chosen, bytes) else secrets.token_bytes(SECRET_BYTES)
+        chunks: asyncio.Queue[list[Any]] = asyncio.Queue(1)
+        producer = self._tasks.create_task(self._produce(call._replace(metadata=metadata), response_id, chunks))
+        producer.add_done_callback(lambda _task: self._forwarded.pop(response_id))
+        self._forwarded[response_id] = chunks, producer
+        return response_id
 
     async def _produce(self, call: _Call, response_id: bytes, chunks: asyncio.Queue[list[Any]]) -> None:
         """Run a forwarded request, and hand over each chunk of its response when it is fetched."""

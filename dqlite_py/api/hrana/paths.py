@@ -10,6 +10,7 @@ from typing import Final
 
 # The prefix makes it a bulk call, which the peer transport can refuse and cancel.
 FORWARD_CALL: Final = "sql.execute.hrana"
+CANCEL_CALL: Final = "hrana.cancel"  # not a bulk call, so that a congested connection accepts it
 PATH_PATTERN: Final = re.compile(
     r"(?:/hrana/(?P<database>[^/]+))?/+(?P<endpoint>v1/execute|v1/batch|v2|v3|v2/pipeline|v3/pipeline|v3/cursor)"
 )

@@ -11,7 +11,6 @@ from unittest.mock import patch
 from uuid import UUID
 
 from dqlite_py.api.dispatch import CallInstrumentation
-from dqlite_py.api.hrana.paths import FORWARD_CALL
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server import ports
@@ -32,7 +31,7 @@ class HranaReplica(ServedReplica, ReservingMember):
         dispatcher = CallInstrumentation(routes.values(), lambda _path, error: self.bugs.append(error))
         parts = routes, dispatcher, HttpAuthenticator(self.served.auth_service, ()), self.served.gate.run_as_caller
         self.hrana = ports.LazyHranaHandler(lambda handler_class: handler_class(*parts, self.replica, 2 << 20))
-        self.replica.register_call(FORWARD_CALL, self.hrana.serve_forwarded)
+        self.hrana.register_calls(self.replica)
         return [*services, self._close_at_exit(self.hrana)]
 
     async def _close_at_exit(self, hrana):

@@ -10,15 +10,18 @@ from http.client import HTTPConnection, HTTPSConnection
 
 import pytest
 
+from dqlite_py.api.routes import STALL_TIMEOUT_S
 from harness.mixed_versions import released_server, runs_as
 from harness.pki import Authority
-from harness.processes import Cluster
+from harness.processes import Cluster, eventually
 from harness.tls_servers import credentials, secure_cluster
 from tests.api.hrana.hrana_client import CLOSE, HranaStream, execute, stmt, transaction_steps
 from tests.kit.clients.users import UserClient, enable_auth_with_users
 from tests.sql.test_sql_limits import ENDLESS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
+
+WIDE_ROWS = "WITH r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT hex(zeroblob(1000)) FROM r"
 
 
 def test_a_client_certificate_identifies_the_user_also_after_forwarding(tmp_path):
@@ -62,7 +65,7 @@ def test_the_leader_may_run_an_earlier_release():
 
 
 def test_a_forwarded_request_ends_if_its_client_leaves_between_two_chunks():
-    one_chunk = "WITH r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT 78) SELECT hex(zeroblob(1000)) FROM r"
+    one_chunk = WIDE_ROWS.format(78)
     with Cluster(size=3, proxied=True) as cluster:
         leader = cluster.start().wait_leader()
         holder, forwarder = (member for member in cluster.members if member is not leader)
@@ -76,3 +79,41 @@ def test_a_forwarded_request_ends_if_its_client_leaves_between_two_chunks():
             time.sleep(0.5)  # the first chunk is now in flight
         time.sleep(1)
         assert HranaStream([leader.address.client]).rows("INSERT INTO t VALUES (1) RETURNING b") == [(1,)]
+
+
+def begin_large_response(connection, stream):
+    body = {"baton": stream.baton, "requests": [execute(WIDE_ROWS.format(30_000))]}
+    connection.request("POST", "/v2/pipeline", json.dumps(body))
+    response = connection.getresponse()
+    assert response.read(11) == b'{"results":'
+    return response
+
+
+def test_the_unsent_rows_of_a_forwarded_query_are_deleted_when_its_client_leaves():
+    with Cluster(size=3) as cluster:
+        cluster.start().wait_voters()
+        holder, forwarder, _ = cluster.members
+        stream = HranaStream([holder.address.client])
+        stream.rows("CREATE TABLE t (b)")
+
+        def spools():
+            return list(holder.address.data_dir.glob("export/*"))
+
+        with closing(HTTPConnection(forwarder.address.client)) as connection, begin_large_response(connection, stream):
+            eventually(spools, "a file with unsent rows")
+        eventually(lambda: not spools(), "the deletion of that file", STALL_TIMEOUT_S / 3)
+
+
+def test_requests_are_forwarded_to_and_from_an_earlier_release():
+    with Cluster(size=3) as cluster:
+        current, older, _ = cluster.members
+        runs_as(cluster, older, released_server())
+        cluster.start().wait_voters()
+        for holder, forwarder in ((current, older), (older, current)):
+            for leaves in (True, False):
+                stream = HranaStream([holder.address.client])
+                stream.rows("CREATE TABLE IF NOT EXISTS t (b)")
+                connection = HTTPConnection(forwarder.address.client)
+                with closing(connection), begin_large_response(connection, stream) as response:
+                    assert leaves or response.read().count(b"00" * 1000) == 30_000
+        assert b"Traceback" not in current.log() + older.log()

@@ -356,3 +356,35 @@ def test_a_stale_member_gives_no_result_from_its_old_state(tmp_path, role):
         assert (described["result"]["cols"][0]["name"], error_codes(written)) == ("b", [None] * 4)
 
     run_hrana_scenario(tmp_path, scene)
+
+
+class PacedResponse(RecordedResponse):
+    async def write(self, data):
+        await super().write(data)
+        await asyncio.sleep(0.002)
+
+
+@pytest.mark.parametrize("endpoint", ["pipeline", "cursor"])
+def test_a_transaction_ends_whenever_its_client_leaves_a_forwarded_response(tmp_path, endpoint):
+    wide = ["SELECT hex(zeroblob(100000))"] * 40
+    steps = [{"stmt": stmt(sql)} for sql in wide]
+    fields = {"batch": {"steps": steps}} if endpoint == "cursor" else {"requests": list(map(execute, wide))}
+
+    async def scene(cluster):
+        holder, forwarder = others_than(cluster, cluster.leader)
+        writer, chunks_received = SimStream(cluster.leader), 0
+        await writer.run_each(CREATE, "PRAGMA busy_timeout = 500")
+        for delay_ms in range(2, 200):
+            stream, response = SimStream(holder), PacedResponse()
+            assert await stream.run_each("BEGIN", INSERT) == [[], []]
+            body = json.dumps({"baton": stream.baton, **fields}).encode()
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(delay_ms / 1000):
+                    await forwarder.hrana(request(f"/hrana/app/v3/{endpoint}", body), response)
+            await asyncio.sleep(0.1)
+            assert await writer.run("DELETE FROM t RETURNING a") == [], delay_ms
+            if (chunks_received := len(response.pieces)) >= 3:
+                break
+        assert chunks_received >= 3
+
+    run_hrana_scenario(tmp_path, scene)
