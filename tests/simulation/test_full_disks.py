@@ -9,10 +9,8 @@ import pytest
 from tests.simulation.full_disks import run
 
 
-def test_members_survive_disks_that_fill_and_empty(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Every run checks the invariants. Seeds are added until a checkpoint has lacked space."""
-    runs = (run(seed, tmp_path_factory.mktemp("disks"), duration_s=5.0) for seed in range(1, 9))
-    assert any(events["checkpoints stuck"] for events in runs)
+def test_members_survive_disks_that_fill_and_empty(tmp_path: Path) -> None:
+    assert run(1, tmp_path, duration_s=5.0)["checkpoints stuck"]
 
 
 @pytest.mark.long

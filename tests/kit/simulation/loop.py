@@ -122,6 +122,8 @@ def run_virtual(
     the run. SQLite's random numbers are the same in every run.
     """
     _seed_sqlite()
+    # After an earlier test has hit a heap limit, SQLite keeps its page caches small until a soft limit is set.
+    apsw.soft_heap_limit(0)
     loop = VirtualLoop(start_s)
     unhandled: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: unhandled.append(context))
