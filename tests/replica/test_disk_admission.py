@@ -82,9 +82,7 @@ def test_puts_continue_after_sql_fills_the_smallest_disk(cluster: Cluster, capsy
             connection.execute(HUGE)
         count = fill_with_rows(connection)
         assert count > 10
-        message = post(first, HUGE)
-        assert "n2" in message
-        assert "disk space" in message
+        assert "lacks disk space" in post(first, HUGE)  # it fits on no member, so the error can name any
         last.client.put(b"key", b"value")
         assert alarms(last) == []
         assert "the disk of n2" in findings(capsys, first)
@@ -96,6 +94,7 @@ def test_puts_continue_after_sql_fills_the_smallest_disk(cluster: Cluster, capsy
         eventually(lambda: alarms(last) == [small.client.status().header.member_id], "the alarm")
         with pytest.raises(RpcFailed, match="database space exceeded"):
             last.client.put(b"key", b"refused")
+        assert "n2 lacks disk space" in post(first, INSERT)
         assert "NOSPACE" in page(first, "/health")[1]
         shown = findings(capsys, first)
         assert "SQL writes and puts are refused" in shown
