@@ -280,7 +280,7 @@ class HranaHandler:
         """Start a forwarded request, and return the ID of its response."""
         metadata = dict(call.metadata)
         chosen = metadata.pop(_RESPONSE_ID_KEY, None)  # removed, because calls without metadata are faster
-        response_id = chosen if isinstance(chosen, bytes) else secrets.token_bytes(SECRET_BYTES)
+        response_id = chosen if isinstance(chosen, bytes) else secrets.token_bytes(SECRET_BYTES)  # 0.3.0 sends none
         chunks: asyncio.Queue[list[Any]] = asyncio.Queue(1)
         producer = self._tasks.create_task(self._produce(call._replace(metadata=metadata), response_id, chunks))
         producer.add_done_callback(lambda _task: self._forwarded.pop(response_id))

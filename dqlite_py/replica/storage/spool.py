@@ -45,7 +45,10 @@ class ResultSpool:
         self._checksums.clear()
 
     def append(self, data: bytes) -> None:
-        """(on a reader thread) Append a chunk. Raises CopyRefused if the disk lacks space."""
+        """(on a reader thread) Append a chunk.
+
+        Raises CopyRefused if the disk lacks space, and ReadInterrupted if the spool is closed.
+        """
         try:
             directory = self._path.rpartition("/")[0]
             if not self._exists:

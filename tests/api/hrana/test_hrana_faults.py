@@ -365,7 +365,7 @@ class PacedResponse(RecordedResponse):
 
 
 @pytest.mark.parametrize("endpoint", ["pipeline", "cursor"])
-def test_a_transaction_ends_whenever_its_client_leaves_a_forwarded_response(tmp_path, endpoint):
+def test_a_transaction_ends_if_its_client_leaves_early_in_a_forwarded_response(tmp_path, endpoint):
     wide = ["SELECT hex(zeroblob(100000))"] * 40
     steps = [{"stmt": stmt(sql)} for sql in wide]
     fields = {"batch": {"steps": steps}} if endpoint == "cursor" else {"requests": list(map(execute, wide))}
