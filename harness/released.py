@@ -20,9 +20,10 @@ from harness import REPOSITORY, toolchains
 FIRST = "26bb559"  # data format 1
 SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
 THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
-COMMITS = (FIRST, SECOND, THIRD)  # their data, backups and drivers work with the checkout
-PREVIOUS = COMMITS[-1]  # the only release that forms a cluster with the checkout
-OLDER = COMMITS[:-1]
+FOURTH = "be77d7d3"  # data format 3: read replicas
+COMMITS = (FIRST, SECOND, THIRD, FOURTH)  # their data, backups and drivers work with the checkout
+PREVIOUS = COMMITS[-1]
+OLDER = (FIRST, SECOND)  # they cannot form a cluster with the checkout
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
 

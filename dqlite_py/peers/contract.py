@@ -34,7 +34,7 @@ class VersionRange:
     highest: int
 
 
-SUPPORTED_VERSIONS = VersionRange(7, 7)
+SUPPORTED_VERSIONS = VersionRange(7, 8)
 """The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
 PREVIOUS_RELEASE: Final = "0.3.0"
