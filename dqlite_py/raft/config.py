@@ -83,7 +83,8 @@ class RawNodeConfig:
 
     ``election_tick`` and ``heartbeat_tick`` count calls of ``tick``. The election timeout is drawn
     from [election_tick, 2 * election_tick); see also ``RawNode.adapt_to_latency``. ``applied`` is
-    the last index that the application has already applied.
+    the last index that the application has already applied. ``term_floor`` holds until
+    ``RawNode.tick`` passes a newer one; with 0, every election uses the next term.
 
     All sizes are in bytes, and a ``max_inflight_bytes`` of 0 means no size limit.
     ``max_pending_reads`` limits the ReadIndex requests that wait for a quorum or for the first
@@ -100,6 +101,7 @@ class RawNodeConfig:
     election_tick: int = 10
     heartbeat_tick: int = 1
     applied: int = 0
+    term_floor: int = 0
     async_storage_writes: bool = False
     max_size_per_message_bytes: int = 1 << 20
     max_probe_bytes: int = NO_LIMIT  # of entries in an append to a follower that is being probed

@@ -172,8 +172,13 @@ def _try_send_append(
 
     Large entries are left out while the leader is still probing for the end of the follower's log.
     A probe is resent after every heartbeat response, so copies would pile up on a slow link.
+
+    Replication does not start while the term could be repeated, because a learner could not tell
+    the entries of two such terms apart.
     """
     if progress.flow_paused or progress.state is _SNAPSHOT:
+        return False
+    if progress.state is _PROBE and raft.could_repeat_term:
         return False
     log, start = raft.log, progress.next
     entries: tuple[Entry, ...] = ()

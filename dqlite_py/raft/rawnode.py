@@ -135,15 +135,16 @@ class RawNode(RaftState):
         """Whether a received snapshot was accepted but is not yet reported as stable."""
         return self.log.snapshot is not None
 
-    def tick(self, term_floor: int = 0) -> None:
+    def tick(self, term_floor: int | None = None) -> None:
         """Advance the logical clock by one tick, which may trigger heartbeats or an election.
 
         ``term_floor`` is a number above every term that the cluster has used. It must grow faster
         than elections occur and must not depend on any disk; the server passes the wall clock in
         seconds. If a voter may have lost a vote because its disk was restored from an older copy,
-        the election uses a term of at least ``term_floor``.
+        the election uses a term of at least ``term_floor``. With None, the previous floor remains.
         """
-        self.term_floor = term_floor
+        if term_floor is not None:
+            self.term_floor = term_floor
         self.election_elapsed += 1
         if self.role is Role.LEADER:
             self._tick_leader()
@@ -167,8 +168,8 @@ class RawNode(RaftState):
         """Shorten the first election timeout after startup, so that a leader is elected sooner.
 
         Call this once a majority is connected. It has no effect if this member has heard from a
-        leader since it started. It also has no effect unless the current term is below the
-        ``term_floor`` last passed to ``tick``.
+        leader since it started. It also has no effect unless the current term is below
+        ``term_floor``.
 
         An existing leader is not disrupted. It would make contact within a tick or two, and its
         followers refuse to vote while they hear from it (as in etcd).

@@ -20,6 +20,12 @@ from dqlite_py.raft.read_only import PendingReads
 WITNESS_ELECTION_TIMEOUTS: Final = 5
 """The number of election timeouts without a leader after which a witness campaigns."""
 
+MAX_TERM_LEAD: Final = 3
+"""How far quick restarts may take the term beyond its floor. A larger lead means that the clock is behind."""
+
+# A larger range makes a repeated term less likely, but a corrected clock takes longer to overtake the term.
+_MAX_RANDOM_TERM_STEP: Final = 4096
+
 
 class RaftState:
     """The state of one Raft member, which the application may read but must not modify.
@@ -58,7 +64,7 @@ class RaftState:
         self.has_unsent_commit = False
         self.has_heard_from_leader = False  # since this process started
         self.needs_term_floor = False  # see ``become_candidate``
-        self.term_floor = 0  # see ``RawNode.tick``
+        self.term_floor = config.term_floor  # see ``RawNode.tick``
         self.diverged_peers: set[int] = set()  # peers that sent impossible messages in this term
         self.is_leaving = False  # this leader was elected with its own removal or demotion in its log
         self.successor_match = 0  # see ``witness.check_voter_is_catching_up``
@@ -197,10 +203,26 @@ class RaftState:
         """
         if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise RaftInvariantBroken("a leader cannot become candidate")
-        use_floor = self.needs_term_floor and self.peer_ids
-        self._reset(max(self.term + 1, self.term_floor if use_floor else 0))
+        self._reset(self._unused_term() if self.needs_term_floor and self.term_floor else self.term + 1)
         self.vote = self.id
         self._enter(Role.CANDIDATE)
+
+    def _unused_term(self) -> int:
+        """Return a new term that a forgotten election is unlikely to have used."""
+        term = max(self.term + 1, self.term_floor)
+        if term > self.term_floor + MAX_TERM_LEAD and self.peer_ids and self.configuration.voters.is_singleton:
+            # Every start from the same copy of the disk would otherwise choose the same term.
+            term += self.config.random.randrange(0, _MAX_RANDOM_TERM_STEP)
+        return term
+
+    @property
+    def could_repeat_term(self) -> bool:
+        """Whether a sole voter that restarted now from an older disk could choose the current term again.
+
+        This ends once the floor has passed the term. It is false if that would take long.
+        """
+        floor = self.term_floor
+        return 0 < floor <= self.term <= floor + MAX_TERM_LEAD and self.configuration.voters.is_singleton
 
     def become_pre_candidate(self) -> None:
         """Become a pre-candidate, to test whether an election could be won. Term and vote stay."""

@@ -94,8 +94,7 @@ class Replica:
                 tasks.create_task(components.router.backlog.run())
                 tasks.create_task(components.tasks.wait_for_failure())
                 await components.state_changes.finish_replay_if_done()
-                if components.raft.conf_state.voters == (self.member_id,):
-                    components.raft.campaign()  # the only voter need not wait for a timeout
+                components.driver.campaign_if_sole_voter()
                 components.driver.schedule_outputs()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None

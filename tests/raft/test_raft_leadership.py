@@ -340,7 +340,7 @@ def test_first_election_is_early_with_a_majority_unless_there_is_a_leader() -> N
     # A member that starts later and campaigns before the leader's heartbeat gets no vote and
     # changes no term.
     late = cluster.restart(3)
-    late.randomized_election_timeout, late.term_floor = ELECTION_TICK, 9
+    late.randomized_election_timeout, late.term_floor = ELECTION_TICK, 10
     late.shorten_first_election_timeout()
     cluster.tick(3, 2)
     assert late.role is Role.PRE_CANDIDATE

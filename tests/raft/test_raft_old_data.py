@@ -221,6 +221,28 @@ def test_a_voter_that_may_have_lost_votes_causes_a_term_above_all_past_terms(ele
         cluster.settle()
 
 
+@pytest.mark.parametrize("pre_vote", [False, True])
+@pytest.mark.parametrize(
+    ("voters", "learners", "witness"), [((1,), (), 0), ((1,), (2,), 0), ((1, 2, 3), (), 0), ((1, 2, 3), (), 1)]
+)
+def test_the_term_floor_holds_before_the_first_tick(
+    voters: tuple[int, ...], learners: tuple[int, ...], witness: int, pre_vote: bool
+) -> None:
+    cluster = Cluster(voters, learners, stand_in=witness, pre_vote=pre_vote, term_floor=1000)
+    assert cluster.elect(1).term == 1000
+
+
+def test_a_sole_voter_commits_at_once_but_replicates_only_when_the_floor_has_passed_its_term() -> None:
+    cluster = Cluster((1,), (2,), pre_vote=True, term_floor=1000)
+    leader = cluster.elect(1)
+    assert leader.commit == leader.last_index
+    for floor in (1000, 1001):
+        assert cluster[2].last_index < leader.last_index
+        leader.tick(floor)
+        cluster.settle()
+    assert cluster.log(2) == cluster.log(1)
+
+
 def test_voters_that_have_heard_a_leader_elect_in_the_next_term() -> None:
     cluster = Cluster(pre_vote=True, check_quorum=True)
     term = cluster.elect(1).term

@@ -203,11 +203,21 @@ class RaftDriver:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
         if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
             self.raft.tick(int(self._clock.wall_s()))
+            self.campaign_if_sole_voter()
         else:
             self.raft.tick_without_campaigning()
         self.raft.forget_silent_leader()
         self._role_may_have_changed = True  # the core does not report an aborted transfer
         self._has_outputs = True
+
+    def campaign_if_sole_voter(self) -> None:
+        """Start an election without waiting for a timeout, if no other member could become the leader.
+
+        The core refuses while a membership change is unapplied, so every tick tries again.
+        """
+        raft = self.raft
+        if not raft.leader_id and raft.role is Role.FOLLOWER and raft.conf_state.voters == (self._member_id,):
+            raft.campaign()
 
     def broadcast_commit(self) -> None:
         """Send the commit index to the followers now, because one of them may be waiting for it."""

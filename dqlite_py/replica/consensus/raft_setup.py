@@ -19,6 +19,7 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         election_tick=limits.election_ticks,
         heartbeat_tick=1,
         applied=env.applied.index,
+        term_floor=int(env.clock.wall_s()),
         async_storage_writes=True,
         max_size_per_message_bytes=limits.max_message_bytes,
         max_probe_bytes=16 << 10,

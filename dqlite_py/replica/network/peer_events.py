@@ -129,7 +129,10 @@ class PeerEventHandler:
     def on_connected(self, member_id: int) -> None:
         """Record and log a new connection to a member."""
         self._unreachable_peers.mark_reachable(member_id)
-        if 2 * (len(self._transport.connected_peers()) + 1) > len(self._members):
+        voters = {m.id for m in self._env.history.latest.catalog.members if not m.is_learner}
+        has_quorum = 2 * len(voters & {self._env.member_id, *self._transport.connected_peers()}) > len(voters)
+        # Before the first tick, the term floor may still be that of an election just before the restart.
+        if has_quorum and self._raft.election_elapsed:
             self._raft.shorten_first_election_timeout()
         self._report("peer connected", peer=f"{member_id:x}")
 
