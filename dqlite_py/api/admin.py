@@ -92,6 +92,7 @@ class AdminHandlers:
                 for item in self.list_certificates()
             ],
             standing_learners=[item.id for item in replica.members() if item.stays_learner],
+            differing_replicas=sorted(replica.differing_replicas) if replica.is_leader else (),
             sqlite=replica.sqlite_versions().get(replica.member_id, ""),
             sql_extensions=replica.sql_extensions.versions,
             sql_extension_mismatches=confirmed_mismatches(replica),

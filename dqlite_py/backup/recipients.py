@@ -90,11 +90,13 @@ class ClusterRecipients:
         """Before a file is written in plaintext, query the members that have connected since the last poll.
 
         Raises SnapshotRefused if none has responded yet, and the destination has encrypted backups.
+        A read replica may be offline for days, so its silence alone stops no backup.
         """
         if self._health.recipients or not (unknown := self._other_servers() - self._responded):
             return
         await asyncio.gather(*map(self._query, unknown & self._replica.stats.connected_peers()))
-        if not self._responded and await run_in_backup_thread(lambda _: _has_encrypted_files(location)):
+        is_awaited = any(one.id in unknown and not one.stays_learner for one in self._replica.members())
+        if is_awaited and not self._responded and await run_in_backup_thread(lambda _: _has_encrypted_files(location)):
             raise SnapshotRefused(
                 reason=f"{location} has encrypted backups, but --snapshot-recipients is not set and no other member "
                 "has reported its keys yet. Start another member, or add the setting"

@@ -107,7 +107,10 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
         _send_audit_event([status.url], token, "certificate.rotate-ca", step=step, ca=new_ca)
     click.echo(f"Step '{step}' is complete on this machine. The new CA is '{new_ca}'.")
     for name, error in members.failures.items():
-        _warn(f"{name} is unreachable ({error}); the next step needs every member")
+        if members.is_failed_read_replica(name):
+            _warn(f"cannot check the read replica {name} ({error}); if it misses the rotation, it must join again")
+        else:
+            _warn(f"{name} is unreachable ({error}); the next step needs every member")
     if step == TRUST_STEP and signing.derived_ca(token).certificate.public_key() in [
         ca.public_key() for ca in directory.trusted_cas()
     ]:

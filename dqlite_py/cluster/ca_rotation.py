@@ -48,6 +48,12 @@ class CaSurvey:
 
     statuses: dict[str, MemberCaStatus]
     failures: dict[str, EnrollmentFailed]
+    failed_ids: dict[str, int]
+
+    def is_failed_read_replica(self, name: str) -> bool:
+        """Return whether ``name``, a key of ``failures``, is a read replica in every member list that has it."""
+        listed = [one for each in self.statuses.values() for one in each.members if one.id == self.failed_ids[name]]
+        return bool(listed) and all(one.is_read_replica for one in listed)
 
     def format_matching_member_names(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
@@ -62,7 +68,7 @@ class CaSurvey:
 def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
     """Query every member that any member lists, starting at ``urls``. Raises EnrollmentFailed."""
     listed = ca_status.try_urls(urls, partial(_query_member, token=token)).members
-    result, queried = CaSurvey({}, {}), set[int]()
+    result, queried = CaSurvey({}, {}, {}), set[int]()
     while new := {member.id: member for member in listed if member.id not in queried}:
         queried.update(new)
         with ThreadPoolExecutor(len(new)) as pool:
@@ -71,7 +77,7 @@ def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
             is_taken = member.name in result.statuses or member.name in result.failures
             name = f"{member.id:x}" if is_taken else member.name
             if isinstance(outcome, EnrollmentFailed):
-                result.failures[name] = outcome
+                result.failures[name], result.failed_ids[name] = outcome, member.id
             else:
                 result.statuses[name] = outcome
         listed = tuple(member for status in result.statuses.values() for member in status.members)
@@ -202,7 +208,7 @@ class CaRotation:
     def _survey(self, tolerated: EnrollmentFailureReason | None = None) -> CaSurvey:
         members = survey_members(self._urls, self._token)
         for name, error in members.failures.items():
-            if error.failure is not tolerated:
+            if error.failure is not tolerated and not members.is_failed_read_replica(name):
                 remedy = REMEDY_BY_FAILURE[error.failure].format(name=name)
                 raise StartRefused(reason=f"cannot check {name} ({error}); {remedy}")
         if names := members.format_matching_member_names(lambda each: each.accepts_former_token):

@@ -26,6 +26,7 @@ class ListedMember:
     id: int
     name: str
     urls: tuple[str, ...]  # peer URLs, then client URLs
+    is_read_replica: bool = False  # a member of 0.4.0 does not report this
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,10 @@ def query_ca_status(url: str, token: ClusterToken) -> MemberCaStatus:
     status = enrollment.send_request(url, token, enrollment.STATUS_REQUEST)
     members = [
         ListedMember(
-            member["id"], member["name"] or f"{member['id']:x}", (*member["peer_urls"], *member["client_urls"])
+            member["id"],
+            member["name"] or f"{member['id']:x}",
+            (*member["peer_urls"], *member["client_urls"]),
+            member.get("stays_learner", False),
         )
         for member in status["members"]
     ]

@@ -156,4 +156,10 @@ class EnrollmentService:
 
 def _describe(member: Member) -> dict[str, Any]:
     urls = {"peer_urls": member.peer_urls, "client_urls": member.client_urls}
-    return {"id": member.id, "name": member.name, "is_learner": member.is_learner, **urls}
+    return {
+        "id": member.id,
+        "name": member.name,
+        "is_learner": member.is_learner,
+        "stays_learner": member.stays_learner,
+        **urls,
+    }

@@ -2,8 +2,8 @@
 
 For the same history the checksum equals etcd's. It must be equal on all members, so a difference
 reveals corruption on a disk (etcd 3.6). The leader compares the members periodically and raises the
-CORRUPT alarm, which stops all writes. A member can also compare itself with its peers before it
-starts serving.
+CORRUPT alarm, which stops all writes. A read replica that differs is repaired or stopped instead. A
+member can also compare itself with its peers before it starts serving.
 
 SQLite encodes most rows (``bulk_encoding``) without holding the GIL, so two threads hash
 consecutive chunks concurrently and their checksums are combined. Every row is read every time,
@@ -16,9 +16,9 @@ import asyncio
 import logging
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 
@@ -38,6 +38,9 @@ from dqlite_py.replica.contract import ReplicaPort
 T = TypeVar("T")
 
 HASH_PEER_CALL = "kv.hash"
+REPAIR_PEER_CALL = "kv.hash-differs.repair"
+STOP_PEER_CALL = "kv.hash-differs.stop"
+RECHECK_DELAYS_S = (2.0, 10.0, 60.0)  # extra comparisons, so that a repaired replica is not reported for long
 CALL_TIMEOUT_S = 120.0  # long, because a hash reads the whole history
 STARTUP_ATTEMPTS = 20  # a server that has just started is not connected to its peers yet
 STARTUP_RETRY_DELAY_S = 0.1
@@ -48,6 +51,7 @@ _BATCH_ROWS = 1024  # rows that SQLite encodes in one query
 _BATCH_BYTES = 512 * 1024  # target size of a batch, estimated from the previous rows
 _MAX_ROW_SIZE_RATIO = 4  # a row in a batch may be this many times the usual size
 _UNKNOWN = -2
+_DAMAGED_REPLICAS_PAGE = "docs/read-replicas.md#damaged-replicas"
 _SEED = b"key"  # etcd behaviour: the checksum starts with the name of etcd's bucket
 
 # etcd behaviour: a row at or below the compact revision is hashed only if a compaction at the
@@ -441,13 +445,25 @@ def _find_superseded(view: RevisionView, progress: _HashProgress) -> Sequence[in
     return sorted({row[0] for row in rows})
 
 
+class CheckedReplica(ReplicaPort, Protocol):
+    """A replica that can act on the result of a corruption check."""
+
+    differing_replicas: set[int]  # the read replicas that differed when this member last compared them
+
+    def abort(self, error: BaseException) -> None:
+        """Stop the replica with ``error``."""
+
+    async def repair_primary_database(self, detail: str) -> None:
+        """Start replacing the primary (etcd) database by another member's copy, because of ``detail``."""
+
+
 class CorruptionChecker:
     """Compares HashKV between members to detect corruption, and serves peers' hash requests.
 
     Use it only on the event loop.
     """
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, interval_s: float) -> None:
+    def __init__(self, replica: CheckedReplica, machine: EtcdStateMachine, *, interval_s: float) -> None:
         """Set up the checker.
 
         The leader compares the members every ``interval_s`` seconds; 0 means never.
@@ -457,20 +473,28 @@ class CorruptionChecker:
         self._reader = CommittedReader(replica, machine)
         self._interval_s = interval_s
         replica.register_call(HASH_PEER_CALL, self._serve)
+        replica.register_call(REPAIR_PEER_CALL, self._serve_repair)
+        replica.register_call(STOP_PEER_CALL, self._serve_stop)
 
     async def run(self) -> None:
         """Compare the members periodically while this member is the leader, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:  # a slow read replica must not delay the check of the voters
+            tasks.create_task(self._repeat(self.compare_members))
+            tasks.create_task(self._repeat(self.compare_read_replicas))
+
+    async def _repeat(self, compare: Callable[[], Awaitable[object]]) -> None:
         while self._interval_s > 0:
             await asyncio.sleep(self._interval_s)
             if not self._replica.is_leader:
+                self._replica.differing_replicas.clear()
                 continue
             try:
-                await self.compare_members()
+                await compare()
             except errors.DqliteError as failure:
                 logger.warning("corruption check failed to run", extra={"reason": str(failure)})
 
     async def compare_members(self) -> int:
-        """Compare all members' HashKV checksums once, and raise a CORRUPT alarm on a mismatch.
+        """Compare the HashKV checksums of all servers except read replicas, and raise a CORRUPT alarm on a mismatch.
 
         Returns the id of the member that the alarm names, or 0 if there is no mismatch.
 
@@ -491,10 +515,70 @@ class CorruptionChecker:
         logger.info("corruption check finished without finding a difference", extra={"members": len(others) + 1})
         return 0
 
+    async def compare_read_replicas(self) -> None:
+        """Compare the read replicas with this leader, and make each one that differs repair itself or stop.
+
+        A replica is repaired only if a second server confirms the leader's checksum, because it may
+        otherwise have the only intact copy. It stays in ``differing_replicas`` until it matches.
+        """
+        replica_ids = [member.id for member in self._replica.members() if member.stays_learner]
+        self._replica.differing_replicas.intersection_update(replica_ids)
+        if not replica_ids:
+            return
+        own, differing = await self._find_differing(replica_ids)
+        if not differing:
+            return
+        others = (await self._fetch_peer_hashes(own.hash_revision, attempts=1)).values()
+        confirmations = [found.hash == own.hash for found in others if _are_comparable(own, found)]
+        if not all(confirmations) or (others and not confirmations):
+            return  # the voters disagree, which raises the alarm, or a compaction has intervened
+        method = REPAIR_PEER_CALL if confirmations else STOP_PEER_CALL
+        await asyncio.gather(*(self._notify_read_replica(member_id, method) for member_id in differing))
+        for delay_s in RECHECK_DELAYS_S if confirmations else ():
+            if delay_s >= self._interval_s or self._replica.differing_replicas.isdisjoint(differing):
+                break
+            await asyncio.sleep(delay_s)
+            await self._find_differing(differing)
+
+    async def _find_differing(self, replica_ids: Sequence[int]) -> tuple[rpc_pb2.HashKVResponse, list[int]]:
+        """Return this member's hash and the read replicas that have another one. Updates ``differing_replicas``."""
+        own, differing = await self._hash(0), []
+        hashes = await asyncio.gather(*(self._fetch_peer_hash(one, own.hash_revision, 1) for one in replica_ids))
+        for member_id, found in zip(replica_ids, hashes, strict=True):
+            if found is None or not _are_comparable(own, found):
+                continue
+            if found.hash == own.hash:
+                self._replica.differing_replicas.discard(member_id)
+            else:
+                differing.append(member_id)
+        self._replica.differing_replicas.update(differing)
+        return own, differing
+
+    async def _notify_read_replica(self, member_id: int, method: str) -> None:
+        fields = {"member": f"{member_id:x}", "remedy": f"see {_DAMAGED_REPLICAS_PAGE}"}
+        logger.error("corruption check found a read replica with different data", extra=fields)
+        try:
+            await self._replica.call_member(member_id, method, b"", CALL_TIMEOUT_S)
+        except errors.DqliteError as failure:  # 0.4.0 lacks these calls
+            logger.warning("the read replica did not acknowledge the result", extra=fields | {"reason": str(failure)})
+
+    async def _serve_repair(self, _payload: bytes) -> bytes:
+        await self._replica.repair_primary_database("its keys differ from those of the voters")
+        return b""
+
+    async def _serve_stop(self, _payload: bytes) -> bytes:
+        if self._replica.is_learner:  # it may have been promoted during the check
+            reason = (
+                "this read replica's keys differ from the leader's, and no other server can tell which copy is "
+                f"damaged. Keep this data directory, and see {_DAMAGED_REPLICAS_PAGE}"
+            )
+            self._replica.abort(errors.DataDiverged(reason=reason))
+        return b""
+
     async def differs_from_peers(self) -> bool:
         """Return whether any reachable peer has a different hash at this member's current revision.
 
-        Peers that lag behind, have a different compact revision, or are unreachable are ignored.
+        Read replicas are ignored, as are peers that lag, have a different compact revision, or are unreachable.
         """
         if not self._machine.has_schema:
             return False
@@ -504,7 +588,7 @@ class CorruptionChecker:
 
     async def _fetch_peer_hashes(self, revision: int, *, attempts: int) -> dict[int, rpc_pb2.HashKVResponse]:
         replica = self._replica
-        servers = [m.id for m in replica.members() if not m.is_witness]
+        servers = [m.id for m in replica.members() if not (m.is_witness or m.stays_learner)]
         peers = [one for one in servers if one != replica.member_id]
         hashes = await asyncio.gather(*(self._fetch_peer_hash(one, revision, attempts) for one in peers))
         return {one: found for one, found in zip(peers, hashes, strict=True) if found is not None}
@@ -565,5 +649,8 @@ def _hashes_conflict(first: rpc_pb2.HashKVResponse, second: rpc_pb2.HashKVRespon
     They do if their checksums differ although they have the same revision and the same compact
     revision.
     """
-    comparable = first.hash_revision == second.hash_revision and first.compact_revision == second.compact_revision
-    return comparable and first.hash != second.hash
+    return _are_comparable(first, second) and first.hash != second.hash
+
+
+def _are_comparable(first: rpc_pb2.HashKVResponse, second: rpc_pb2.HashKVResponse) -> bool:
+    return first.hash_revision == second.hash_revision and first.compact_revision == second.compact_revision

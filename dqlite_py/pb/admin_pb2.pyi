@@ -234,6 +234,7 @@ class DescribeResponse(_message.Message):
     LEADER_PRIORITIES_FIELD_NUMBER: _builtins.int
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     DATA_AGE_S_FIELD_NUMBER: _builtins.int
+    DIFFERING_REPLICAS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -290,6 +291,10 @@ class DescribeResponse(_message.Message):
     def backup_settings(self) -> Global___BackupSettings:
         """Versions before 0.4.0 do not set it."""
 
+    @_builtins.property
+    def differing_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The read replicas whose keys differed at this leader's last corruption check, and were not repaired."""
+
     def __init__(
         self,
         *,
@@ -311,10 +316,11 @@ class DescribeResponse(_message.Message):
         leader_priorities: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         backup_settings: Global___BackupSettings | None = ...,
         data_age_s: _builtins.float | None = ...,
+        differing_replicas: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "databases_near_quota", b"databases_near_quota", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
@@ -20,7 +20,7 @@ from dqlite_py.replica.contract import DatabaseCopy, Member, ReplicaStatus, SqlC
 from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
-from dqlite_py.replica.network.extension_match import find_mismatches
+from dqlite_py.replica.network.extension_match import find_binding_mismatches, find_mismatches
 from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
@@ -70,6 +70,8 @@ class Replica:
         self.serve_peer_probes = components.transport.set_probe_handler
         self.too_old_members = components.transport.too_old_peers
         self.why_not_ready = components.peer_view.why_not_ready
+        self.abort = components.tasks.abort
+        self.differing_replicas: set[int] = set()  # maintained by the corruption check
         self._applied = components.applied
         self._learner_cache: tuple[Catalog | None, bool] = None, True
         self._in_use_bytes = 0  # of the primary database, when last measured
@@ -255,14 +257,20 @@ class Replica:
         return self._components.settings.sql_extensions
 
     def sql_extension_mismatches(self) -> list[Mismatch]:
-        """Compare the extensions that the members reported when last connected. Any thread may call this.
+        """Return the differences between extensions that restrict this member's statements. Thread-safe."""
+        return find_binding_mismatches(self._reported_extensions(), self.member_id)
 
-        A permanent learner counts only once it has reported, because it may be offline for days and cannot lead.
-        """
+    def all_sql_extension_mismatches(self) -> list[Mismatch]:
+        """Return the differences between the extensions of all servers, including read replicas."""
+        servers = self._reported_extensions()
+        return find_mismatches([(one.name or f"{one.id:x}", versions) for one, versions in servers])
+
+    def _reported_extensions(self) -> list[tuple[Member, Mapping[str, str] | None]]:
+        """Return each server with the extensions that it had when last connected, or None if it never was."""
         known = {member_id: info.sql_extensions for member_id, info in self._components.transport.peer_infos().items()}
         known[self.member_id] = self.sql_extensions.versions
         servers = (one for one in self.members() if not one.is_witness and (one.id in known or not one.stays_learner))
-        return find_mismatches([(member.name or f"{member.id:x}", known.get(member.id)) for member in servers])
+        return [(one, known.get(one.id)) for one in servers]
 
     def common_protocol_version(self) -> int:
         """Return the highest peer protocol version that all members reported when last connected.
@@ -414,6 +422,13 @@ class Replica:
     def do_writes_wait_for_checkpoint(self) -> bool:
         """Return whether the WALs are full although the disk is not. Thread-safe."""
         return not (self._components.databases.wal_capacity.is_set() or self._components.checkpointer.lacks_space)
+
+    async def repair_primary_database(self, detail: str) -> None:
+        """Start replacing the primary (etcd) database by another member's copy, because of ``detail``.
+
+        The replica stops instead if the database was replaced only minutes ago.
+        """
+        self._components.tasks.fail(CorruptFile(path=(await self._primary()).db.path, detail=detail))
 
     async def check_databases(
         self, find_problems: Callable[[SqlConnection], list[str]] = database_problems

@@ -14,7 +14,7 @@ CHECK_INTERVAL_S: Final = 2.0
 
 def confirmed_mismatches(replica: Replica) -> list[str]:
     """Describe each extension that a member is known to lack, or to have in another version."""
-    return [mismatch.description for mismatch in replica.sql_extension_mismatches() if mismatch.is_confirmed]
+    return [mismatch.description for mismatch in replica.all_sql_extension_mismatches() if mismatch.is_confirmed]
 
 
 async def log_mismatches(replica: Replica) -> None:

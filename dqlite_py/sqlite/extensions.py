@@ -46,6 +46,7 @@ class Mismatch(NamedTuple):
     description: str  # the version on each member
     versions_differ: bool  # two members have different versions
     is_confirmed: bool  # false if it is only that some member has not connected yet
+    is_unreadable: bool = False  # this member is a read replica, and the voters write with another version
 
 
 class Extensions:

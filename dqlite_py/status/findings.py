@@ -297,6 +297,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
     yield from _unlisted(now)
     yield from _not_started(now)
     yield from _unconnected(now)
+    yield from _differing_replicas(now)
     yield from _high_rtt(now)
     yield from _behind(before, now)
     yield from quota_findings(now.newest_description.databases_near_quota)
@@ -448,12 +449,13 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
 
 def _too_old(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding if some members refuse others, because those run a release that is too old."""
-    if names := sorted(member_name(now, one.ID) for one in now.members if now.is_too_old(one.ID)):
+    if member_ids := [one.ID for one in now.members if now.is_too_old(one.ID)]:
+        names = sorted(member_name(now, member_id) for member_id in member_ids)
         has_leader = all(report.status.leader for report in now.reports)
         yield Finding(
             f"newer members cannot connect to a release before {PREVIOUS_RELEASE}, which runs on {_joined(names)}",
             UPGRADE_ADVICE,
-            Severity.CRITICAL if has_leader else Severity.OUTAGE,
+            _severity_of_losing(now, member_ids) if has_leader else Severity.OUTAGE,
         )
 
 
@@ -677,6 +679,17 @@ def _explain_alarm(kind: str, revision: int) -> tuple[str, str]:
             ),
         )
     return "", "run `etcdctl alarm disarm` to clear it"
+
+
+def _differing_replicas(now: ClusterView) -> Iterator[Finding]:
+    """Yield a warning for each read replica that failed the leader's corruption check and was not repaired."""
+    for member in now.members:
+        if any(member.ID in report.description.differing_replicas for report in now.reports):
+            yield Finding(
+                f"the keys of read replica {member_name(now, member.ID)} differed from the leader's at the last check",
+                "check its log, and see docs/read-replicas.md#damaged-replicas before you replace it",
+                is_about_other_member=True,
+            )
 
 
 def _unconnected(now: ClusterView) -> Iterator[Finding]:

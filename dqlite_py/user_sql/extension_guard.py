@@ -99,15 +99,17 @@ class ExtensionGuard:
         versions = self._extensions.versions
         return [mismatch for mismatch in self._extensions.mismatches() if mismatch.name not in versions]
 
-    def write_denial(self, tables: Set[str]) -> str:
-        """Return why a write that uses ``tables`` is refused at present, or an empty string.
+    def access_denial(self, tables: Set[str], *, is_write: bool) -> str:
+        """Return why a statement that uses ``tables`` is refused at present, or an empty string.
 
         One version of an extension may store data that another would misread or damage.
         """
         modules = {module for table, module in self._module_by_table.items() if table in tables}
         if modules:
             for mismatch in self._mismatches_of(modules):
-                if mismatch.versions_differ:
+                if mismatch.is_unreadable and not is_write:
+                    return f"this read replica lacks the voters' version of {mismatch.description}. {_REMEDY}"
+                if mismatch.versions_differ and is_write:
                     return f"cannot write until all servers have the same version of {mismatch.description}. {_REMEDY}"
         return ""
 

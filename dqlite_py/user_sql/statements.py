@@ -705,8 +705,11 @@ class StatementRunner:
                 raise self._error(
                     apsw.SQLITE_AUTH, "the statement returns rows, but this user has no read permission on the database"
                 )
-            if not cursor.is_readonly and (
-                reason := self._authorizer.extensions.write_denial(self._authorizer.table_access.object_names)
+            guard = self._authorizer.extensions
+            if guard.modules and (
+                reason := guard.access_denial(
+                    self._authorizer.table_access.object_names, is_write=not cursor.is_readonly
+                )
             ):
                 raise self._error(apsw.SQLITE_ERROR, reason)
             if self._undoes_each and not cursor.is_readonly:
@@ -952,6 +955,9 @@ def _run_direct_query(
         touched = authorizer.final_table_access(connection, needs_program=inline is not None)
         # Without a transaction, the query may have run on a newer schema than its verdict is for.
         is_verdict_stale = registered is not None and touched.callable_for != touched.compiled_for
+        if authorizer.extensions.modules:
+            authorizer.refresh_schema(connection)
+            rows = None if authorizer.extensions.access_denial(touched.object_names, is_write=False) else rows
         if rows is None or touched.uses_other_version_index or is_verdict_stale:
             cursor.close(True)
             return None

@@ -39,6 +39,7 @@ class SimulatedMember:
         self.id = self.member_id = member_id
         self.name, self.is_witness, self.leader_id = f"n{member_id}", False, 1
         self.keys: tuple[str, ...] | None = None  # None: it makes no backups
+        self.stays_learner = False
         self.state = "stopped"
         self.directory = directory / self.name
         self.directory.mkdir()
@@ -201,6 +202,9 @@ def test_a_member_that_starts_alone_adds_no_plaintext_to_encrypted_backups(tmp_p
         assert member.destination is not None
         with pytest.raises(storage.SnapshotRefused, match="--snapshot-recipients"):
             await member.destination.current_recipients()
+        other.stays_learner = True  # an offline read replica is not waited for
+        assert await member.destination.current_recipients() == ()
+        other.stays_learner = False
         await other.restart(())  # encryption was turned off
         assert await member.destination.current_recipients() == ()
         await member.stop()

@@ -93,6 +93,17 @@ def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(tmp
         assert b"event=certificate.rotate-ca" in witness.server.log()
 
 
+def test_a_rotation_warns_of_an_offline_read_replica_and_finishes_without_it(tmp_path: Path) -> None:
+    with machines(tmp_path, 2) as (voter, replica):
+        replica.server.command = [*replica.server.command, "--replica"]
+        install([voter, replica])
+        old = shutil.copytree(voter.certs, tmp_path / "old")
+        replica.server.terminate()
+        for step in ROTATION_STEPS:
+            assert replica.name in voter.step(step).err
+        assert_rotated([voter], old)
+
+
 @pytest.mark.long
 def test_a_leaked_token_and_ca_key_do_not_yield_the_new_key(tmp_path: Path) -> None:
     with machines(tmp_path, 2, witness=True) as cluster:

@@ -300,6 +300,7 @@ class ThreeStores:
         self.checks = {}
         for member, etcd in self.stores.items():
             etcd.replica.member_id = member
+            etcd.replica.differing_replicas = set()  # type: ignore[attr-defined]
             etcd.replica.members = self.members  # type: ignore[method-assign]
             etcd.replica.call_member = self.call  # type: ignore[method-assign]
             self.checks[member] = CorruptionChecker(

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed
+from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
 
@@ -83,6 +85,32 @@ def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compar
             other.client.put(b"k", b"v")
         assert (refusal.value.code, refusal.value.text) == ("DATA_LOSS", "etcdserver: corrupt cluster")
         assert other.client.range(b"busy").count == 1
+
+
+@pytest.mark.parametrize("is_previous_release", [False, True])
+def test_status_names_a_damaged_read_replica_while_the_voter_accepts_writes(
+    is_previous_release: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def is_reported() -> bool:
+        main(["status", f"--endpoints={voter.address.client_url}"])
+        return any(replica.name in line and "differed" in line for line in "".join(capsys.readouterr()).splitlines())
+
+    with Cluster(size=2, options=Options(extra=("--corrupt-check-time=500ms", "--snapshot-count=20"))) as cluster:
+        voter, replica = cluster.members
+        if is_previous_release:
+            runs_as(cluster, replica, released_server())
+        replica.command = [*replica.command, "--replica"]
+        voter.start()
+        into_the_file(voter)
+        replica.start()
+        replica.terminate()
+        damage(replica)
+        replica.start(wait=False)
+        eventually(is_reported, "a finding", 60.0)
+        voter.client.put(b"k", b"v")
+        if not is_previous_release:
+            assert replica.wait_exit(30.0) == 1
+            assert b"docs/read-replicas.md" in replica.log()
 
 
 def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared: Cluster) -> None:

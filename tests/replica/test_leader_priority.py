@@ -185,6 +185,16 @@ def test_a_failed_transfer_is_retried_after_a_longer_probation(tmp_path: Path, m
     run_with(tmp_path, (1, 1, 2), scene)
 
 
+def test_a_preferred_server_need_not_reach_the_read_replicas(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        first, _, best = cluster.members
+        cluster.network.cut(best.name, "n4")
+        await join(cluster, first, read_replica=True)
+        await becomes_leader(cluster, best)
+
+    run_with(tmp_path, (1, 1, 2), scene)
+
+
 def test_a_learner_is_preferred_only_after_its_promotion(tmp_path: Path) -> None:
     class PreferredJoiner(JoiningReplica):
         def settings(self) -> ReplicaSettings:

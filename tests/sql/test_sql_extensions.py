@@ -20,6 +20,9 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.network.extension_match import find_mismatches
 from dqlite_py.server.extension_files import MAX_EXTENSIONS, load_extensions
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
+from dqlite_py.sqlite.extensions import Mismatch
+from dqlite_py.user_sql.statements import run_direct_query
+from tests.kit.simulation.join import JoiningReplica, join
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 from tests.kit.simulation.sql_cluster import (
     NAME,
@@ -354,6 +357,44 @@ def test_unusable_files_are_refused_by_name(tmp_path: Path) -> None:
         assert reason in raised.value.reason
     with pytest.raises(InvalidSetting, match=str(MAX_EXTENSIONS)):
         load_extensions([vec_path()] * (MAX_EXTENSIONS + 1))
+
+
+@pytest.mark.parametrize("difference", ["missing", "other version", "additional"])
+def test_a_read_replica_with_other_extensions_restricts_only_itself(tmp_path: Path, difference: str) -> None:
+    class Joiner(ExtendedReplica, JoiningReplica):
+        paths = () if difference == "missing" else (altered_vec(tmp_path, VEC_VERSION, OTHER_VEC_VERSION),)
+
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        replica = await join(cluster, leader, Joiner, read_replica=True)
+        await asyncio.sleep(5)
+        assert replica.name in confirmed_mismatches(leader.replica)[0]
+        assert not leader.replica.sql_extension_mismatches()
+        if difference == "additional":
+            return
+        assert not await write_error(replica, CREATE, INSERT, "CREATE TABLE t(e)", "CREATE INDEX i ON t(vec_length(e))")
+        for sql in (ROWS, ROWS, "SELECT count(*) FROM v"):
+            assert replica.name in await query_error(replica, sql)
+        assert not await query_error(replica, "SELECT * FROM t")
+        await replica.crash()
+        assert not await write_error(leader, INSERT, "CREATE VIRTUAL TABLE w USING vec0(e float[2])")
+        replica.paths = [vec_path()]
+        await replica.start()
+        await asyncio.sleep(5)
+        assert await query(replica, ROWS) == await query(leader, ROWS)
+
+    play(tmp_path, scene, [] if difference == "additional" else None)
+
+
+def test_a_direct_query_returns_no_rows_of_a_table_that_another_version_writes() -> None:
+    extensions = load_extensions([vec_path()])
+    with closing(apsw.Connection(":memory:")) as connection:
+        extensions.load_into(connection)
+        connection.execute(f"{CREATE}; {INSERT}; CREATE TABLE t(e)")
+        assert run_direct_query(connection, ROWS, ()) is not None
+        extensions.mismatches = lambda: [Mismatch("vec0", "", True, True, is_unreadable=True)]
+        assert run_direct_query(connection, ROWS, ()) is None
+        assert run_direct_query(connection, "SELECT * FROM t", ()) is not None
 
 
 def test_an_offline_read_replica_does_not_keep_the_schema_from_using_an_extension(tmp_path: Path) -> None:

@@ -115,8 +115,10 @@ class PriorityHandoff:
         if term != self._polled_term:
             self._polled_term, self._polled_commit = term, 0
             self._healthy_since_s, self._logged = {}, set()
+        catalog = self._env.history.latest.catalog
+        needed = sorted(each for each in self._reachable_members() if not catalog.is_permanent_learner(each))
         # A server lags if it has not applied what was committed at the previous poll.
-        request = msgpack.packb([self._polled_commit, sorted(self._reachable_members())])
+        request = msgpack.packb([self._polled_commit, needed])
         self._polled_commit = raft.commit
         problems = await asyncio.gather(*(self._poll(member_id, request) for member_id in preferred))
         now_s = clock.now_s()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 
+from dqlite_py.replica.contract import Member
 from dqlite_py.sqlite.extensions import DIGEST_PREFIX, Mismatch
 
 _MISSING, _UNKNOWN = "missing", "unknown"
@@ -29,7 +30,25 @@ def find_mismatches(members: Sequence[tuple[str, Mapping[str, str] | None]]) -> 
     return mismatches
 
 
+def find_binding_mismatches(servers: Sequence[tuple[Member, Mapping[str, str] | None]], own_id: int) -> list[Mismatch]:
+    """Return the mismatches that restrict the statements of the server ``own_id``.
+
+    A permanent learner never executes a write, so it restricts only itself. The others keep writing,
+    and it cannot rely on reading their format unless one of them has its version.
+    """
+    counted = [(one, versions) for one, versions in servers if one.id == own_id or not one.stays_learner]
+    own = next((versions for one, versions in counted if one.stays_learner), None) or {}
+    writers = [versions for one, versions in counted if versions and not one.stays_learner]
+
+    def is_unreadable(name: str) -> bool:
+        written = {versions[name] for versions in writers if name in versions}
+        return name in own and bool(written) and all(_are_different(own[name], version) for version in written)
+
+    mismatches = find_mismatches([(one.name or f"{one.id:x}", versions) for one, versions in counted])
+    return [mismatch._replace(is_unreadable=is_unreadable(mismatch.name)) for mismatch in mismatches]
+
+
 def _are_different(first: str, second: str) -> bool:
-    """Compare two distinct versions. Digests of files for different CPU architectures prove nothing."""
+    """Compare two versions. Digests of files for different CPU architectures prove nothing."""
     are_digests = first.startswith(DIGEST_PREFIX) and second.startswith(DIGEST_PREFIX)
-    return not are_digests or first.rpartition("/")[2] == second.rpartition("/")[2]
+    return first != second and (not are_digests or first.rpartition("/")[2] == second.rpartition("/")[2])

@@ -135,7 +135,8 @@ class PeerLatencyMonitor:
 
         The warning is repeated only when the needed timeout reaches a new maximum.
         """
-        wanted = self.recommended_timeouts_ms()
+        is_replica = self._env.history.latest.catalog.is_permanent_learner  # it takes no part in elections
+        wanted = {one: wanted_ms for one, wanted_ms in self.recommended_timeouts_ms().items() if not is_replica(one)}
         farthest = max(wanted, key=wanted.__getitem__, default=0)
         if wanted and wanted[farthest] > self._warned_ms:
             self._warned_ms = wanted[farthest]
