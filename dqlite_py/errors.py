@@ -270,6 +270,13 @@ class CopyRefused(RequestRefused):
     """The disk has too little free space for a copy of the database."""
 
 
+class CopyAborted(RequestRefused):
+    """A copy of a database cannot be read to its end. A new copy may succeed."""
+
+    FIELDS = ("detail",)
+    MESSAGE = "the copy of the database was aborted, because {detail}"
+
+
 class BatchTooLarge(RequestRefused):
     """A batch of requests changes more pages than one Raft log entry may hold, or has failed as a whole.
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import NoReturn, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -82,6 +82,9 @@ class WorkerFactory(Protocol):
 
     def create_worker(self, name: str) -> Worker:
         """Return a new worker whose thread is called ``name``."""
+
+    def create_lock(self) -> AbstractContextManager[object]:
+        """Return a mutex for the jobs of different workers. No job may end while it holds the mutex."""
 
     def call_on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` on the event loop, from a job that is running on a worker thread."""

@@ -45,6 +45,7 @@ class AdminHandlers:
     is_auth_enabled: Callable[[], bool]
     list_webhooks: Callable[[], Iterable[WebhookStatus]] = tuple
     measure_data_age_s: Callable[[], float | None] = lambda: None
+    list_refused_joins: Callable[[], Iterable[pb.RefusedJoin]] = tuple
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -101,6 +102,14 @@ class AdminHandlers:
             backup_clock_error=self.backups.clock_error,
             backup_settings=backup_health.describe_settings(self.backups, (item.name for item in replica.members())),
             disks=_disk_messages(replica),
+            database_bytes=replica.db_size_bytes + sum(one.size_bytes for one in replica.databases.list_databases()),
+            delays=[
+                pb.CatchUpDelay(
+                    member_id=one.member_id, is_blocked=one.is_blocked, reason=one.reason, remedy=one.remedy
+                )
+                for one in replica.stats.catch_up_delays()
+            ],
+            refused_joins=self.list_refused_joins(),
             auth_enabled=self.is_auth_enabled(),
             data_age_s=self.measure_data_age_s(),
             leader_priorities=replica.stats.leader_priorities(),
@@ -199,6 +208,7 @@ def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
             available_bytes=report.available_bytes,
             sql_floor_bytes=report.floors.sql_bytes,
             keys_floor_bytes=report.floors.keys_bytes,
+            needs_second_copy=replica.stats.needs_second_copy(member_id),
         )
         for member_id, report in replica.space_reports().items()
     ]

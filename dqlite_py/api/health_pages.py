@@ -79,10 +79,10 @@ class HealthPages:
 
         The individual health checks have paths too, such as /readyz/linearizable_read.
         """
-        local = {"serializable_read": self._local_read}
+        local = {"serializable_read": self._is_alive}
         cluster: dict[str, HealthCheck] = {
             "data_corruption": self._no_corruption,
-            **local,
+            "serializable_read": self._local_read,
             "linearizable_read": self._linearizable_read,
             "non_learner": self._no_learner,
         }
@@ -144,6 +144,10 @@ class HealthPages:
         if self._as_read_replica and self._replica.is_read_replica:
             return ""
         return "not supported for learner" if self._replica.is_learner else ""
+
+    async def _is_alive(self) -> str:
+        """A member that waits for its data is alive. Restarting it would only restart the transfer."""
+        return "" if self._replica.awaits_snapshot else await self._local_read()
 
     async def _local_read(self) -> str:
         return await _error_text(self._replica.read(lambda _session: None))

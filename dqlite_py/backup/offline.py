@@ -84,7 +84,7 @@ def save_offline_snapshot(
     """Write a snapshot with every write in the stopped member's log. Blocks.
 
     The snapshot is marked stale if the other voters form a quorum without this member. Temporary files
-    of about twice the data's size go beside ``path``, or into the system's directory for a bucket.
+    of about the data's size go beside ``path``, or into the system's directory for a bucket.
     ``product`` is the version of this program. ``warn`` is called if the cluster is known to have
     continued without the member. Raises DataDirInUse, SnapshotRefused, CorruptFile.
     """
@@ -174,6 +174,8 @@ def _prepare(
         raise SnapshotRefused(
             reason=f"{original} belongs to a witness, which stores no databases: use the data directory of a server"
         )
+    if reset.has_discarded_databases(datadir, disk):
+        raise SnapshotRefused(reason=f"{original} has no databases, because {reset.DISCARDED_REASON}")
     voters = {one.id for one in members if not one.is_learner}
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         commit, last = storage.initial_state()[0].commit, storage.last_index()
@@ -227,13 +229,15 @@ async def _export(datadir: DataDir, origin: SnapshotOrigin, path: str, recipient
         try:
             copy = await _replay_and_copy(replica, origin.index)
             origin = replace(origin, history_mark=history.mark_in_log(replica, copy.index))
+            origin = replace(
+                origin, index=copy.index, term=copy.term, open_transaction_index=copy.partial_transaction_index
+            )
+            return snapshot_file.write_snapshot(path, origin, sources_from_database_copies(copy), recipients=recipients)
         finally:
             await replica.close()
     finally:
         workers.close()
         await workers.wait_for_threads(_THREAD_JOIN_S)
-    origin = replace(origin, index=copy.index, term=copy.term, open_transaction_index=copy.partial_transaction_index)
-    return snapshot_file.write_snapshot(path, origin, sources_from_database_copies(copy), recipients=recipients)
 
 
 async def _replay_and_copy(replica: Replica, index: int) -> AllDatabasesCopy:

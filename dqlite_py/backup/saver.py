@@ -37,7 +37,7 @@ def _write(
     Some space must remain afterwards, because the Raft log may be on the same disk.
     """
     if not s3.is_s3_url(path):
-        size_bytes = sum(os.path.getsize(source.path) for source in sources)
+        size_bytes = sum(source.size_bytes() for source in sources)
         directory = os.path.dirname(path) or "."
         with storage.translate_os_errors(f"cannot use {directory}"):
             free_bytes = OsDisk().free_bytes(directory)
@@ -55,8 +55,8 @@ def sources_from_database_copies(copy: AllDatabasesCopy) -> list[DatabaseSource]
     writer takes.
     """
     return [
-        DatabaseSource(record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path])
-        for record, path in copy.files
+        DatabaseSource(record.name, file.path, record.quota_bytes, record.creation_index, file)
+        for record, file in copy.files
     ]
 
 

@@ -21,12 +21,11 @@ import os
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
 from typing import IO, TYPE_CHECKING, Any, Final, cast
-from urllib.parse import quote
 
 import apsw
 
@@ -36,6 +35,8 @@ from dqlite_py.backup.manifest import ManifestDatabaseEntry as ManifestDatabaseE
 from dqlite_py.backup.manifest import SnapshotManifest as SnapshotManifest
 from dqlite_py.backup.manifest import SnapshotOrigin as SnapshotOrigin
 from dqlite_py.backup.manifest import SnapshotSidecar
+from dqlite_py.backup.source_file import DatabaseSource as DatabaseSource
+from dqlite_py.backup.source_file import open_immutable as open_immutable
 from dqlite_py.backup.storage import SIDECAR_SUFFIX, FileMissing
 from dqlite_py.backup.storage import SnapshotRefused as SnapshotRefused
 from dqlite_py.backup.zip_stream import ZipStreamVerifier
@@ -67,17 +68,6 @@ _PREFIX_BYTES: Final = 256
 _EARLIEST_ZIP_TIME: Final = (1980, 1, 1, 0, 0, 0)  # that the ZIP format can represent
 
 Tick = Callable[[], None]  # is called as work progresses; it may raise to cancel the work
-
-
-@dataclass(frozen=True, slots=True)
-class DatabaseSource:
-    """A database to put in a snapshot: a closed file without a WAL, which nothing writes to."""
-
-    name: str
-    path: str
-    quota_bytes: int = 0  # 0: no quota
-    creation_index: int = 0  # of the log entry that created it; archived changes refer to it
-    sha256: bytes = b""  # the file's expected digest, if known
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,12 +107,6 @@ def create_database(path: str) -> None:
         file.write(empty_database_image(PAGE_BYTES))
 
 
-def open_immutable(path: str) -> closing[apsw.Connection]:
-    """Open a database that nothing writes to, read-only and without creating side files."""
-    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    return closing(apsw.Connection(f"file:{quote(path)}?immutable=1", flags=flags))
-
-
 def require_valid_database(header: bytes, size_bytes: int, what: str) -> None:
     """Raise SnapshotRefused unless ``header`` and the size fit a complete database in WAL mode."""
     page_bytes = page_size_from_header(header)
@@ -130,13 +114,13 @@ def require_valid_database(header: bytes, size_bytes: int, what: str) -> None:
         raise SnapshotRefused(reason=f"{what} is not a complete SQLite database in WAL mode")
 
 
-def _revisions(path: str) -> tuple[int, int]:
+def _revisions(source: DatabaseSource) -> tuple[int, int]:
     """Return the current revision and the compact revision of the SQLite file that holds etcd's
     keys.
     """
 
     def read() -> tuple[int, int]:
-        with open_immutable(path) as session:
+        with source.connect() as session:
             if not store.has_tables(session):
                 return store.FIRST_REVISION, 0
             compacted = store.get_meta(session, store.META_COMPACT_REVISION, 0)
@@ -145,7 +129,7 @@ def _revisions(path: str) -> tuple[int, int]:
     try:
         return STATEMENT_SUPERVISOR.retry_on_oom(read)
     except apsw.Error as error:
-        raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
+        raise SnapshotRefused(reason=f"{source.path} is not a valid etcd database: {error}") from error
 
 
 # --- writing --------------------------------------------------------------------------------------
@@ -292,38 +276,29 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     output, saved = _ZipOutputBuffer(), []
     with zipfile.ZipFile(cast(Any, output), "w") as archive:
         for source in ordered:
-            with storage.translate_os_errors(f"cannot read {source.path}"), open(source.path, "rb") as file:
-                described, digest = _describe(source, file), sha256()
+            with source.open() as read:
+                described, digest = _describe(source, read(DATABASE_HEADER_BYTES, 0)), sha256()
                 entry = _entry(described.zip_entry_name, described.size_bytes, modified_time)
                 with archive.open(entry, "w") as packed:
-                    while chunk := file.read(_CHUNK_BYTES):
+                    for offset in range(0, described.size_bytes, _CHUNK_BYTES):
+                        chunk = read(_CHUNK_BYTES, offset)
                         digest.update(chunk)
                         packed.write(chunk)
                         yield output.take()
-            if source.sha256 not in (b"", digest.digest()):
-                raise SnapshotRefused(
-                    reason=f"the temporary copy {source.path} was damaged on the server's disk: "
-                    "retry, and check that disk"
-                )
             saved.append(replace(described, sha256=digest.hexdigest()))
-        manifest = SnapshotManifest(origin, *_revisions(ordered[0].path), tuple(saved))
+        manifest = SnapshotManifest(origin, *_revisions(ordered[0]), tuple(saved))
         text = manifest.to_json().encode()
         archive.writestr(_entry(MANIFEST_NAME, len(text), modified_time), text)
     yield output.take()
 
 
-def _describe(source: DatabaseSource, file: IO[bytes]) -> ManifestDatabaseEntry:
+def _describe(source: DatabaseSource, header: bytes) -> ManifestDatabaseEntry:
     """Return the manifest's record for one database.
 
     Its digest is empty, because the file has not been read yet.
     """
-    header, size_bytes = file.read(DATABASE_HEADER_BYTES), os.fstat(file.fileno()).st_size
-    file.seek(0)
+    size_bytes = source.size_bytes()
     require_valid_database(header, size_bytes, source.path)
-    if any(os.path.exists(source.path + ending) for ending in ("-wal", "-journal")):
-        raise SnapshotRefused(
-            reason=f"{source.path} has a WAL or journal file: it is in use, or was not closed cleanly"
-        )
     settings = source.quota_bytes, source.creation_index
     return ManifestDatabaseEntry(source.name, size_bytes, "", enforces_foreign_keys(header), *settings)
 
@@ -599,7 +574,7 @@ class SnapshotFileReader:
             )
         etcd = ManifestDatabaseEntry(PRIMARY_DATABASE, size_bytes, digest, foreign_keys=False)
         origin = SnapshotOrigin("", cluster_id=0, index=0, term=0, unix_time_s=self._file.saved_s)
-        return SnapshotManifest(origin, *_revisions(self.path), (etcd,))
+        return SnapshotManifest(origin, *_revisions(DatabaseSource(PRIMARY_DATABASE, self.path)), (etcd,))
 
     def _read_manifest(self) -> SnapshotManifest:
         with self._translate_errors():

@@ -7,11 +7,9 @@ kept in memory, so no file is copied and a full disk is no obstacle.
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, BinaryIO
-from urllib.parse import quote
+from typing import BinaryIO
 
 import apsw
 
@@ -26,6 +24,7 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk
+from dqlite_py.sqlite.image_vfs import connect_image
 from dqlite_py.vfs import frames
 
 
@@ -51,13 +50,8 @@ def open_stopped_keyspace(datadir: DataDir, disk: Disk) -> Iterator[apsw.Connect
             log = storage.entries_from(max(storage.first_index(), base.index + 1))
             for encoded in _committed_frames(log, record.creation_index, path):
                 image.apply(encoded)
-        vfs = _ImageVfs(image)
-        try:
-            flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-            with closing(apsw.Connection(f"file:{quote(path)}?immutable=1", flags=flags, vfs=vfs.name)) as session:
-                yield session
-        finally:
-            vfs.unregister()
+        with connect_image(image) as session:
+            yield session
 
 
 def _created(storage: RaftStorage) -> Iterator[DatabaseRecord]:
@@ -104,24 +98,9 @@ class _Image:
         self.pages.update(batch.pages)
         self.size_bytes = batch.page_count * self.page_size
 
+    def pread(self, length: int, offset: int) -> bytes:
+        number, start = divmod(offset, self.page_size)
+        return self.page(number + 1)[start : start + length]
 
-class _ImageVfs(apsw.VFS):
-    def __init__(self, image: _Image) -> None:
-        self.name, self._image = f"stopped-keyspace-{secrets.token_hex(8)}", image
-        super().__init__(self.name, base="")
-
-    def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:  # noqa: N802 (SQLite's name)
-        return _ImageFile(self._image, name, flags)
-
-
-class _ImageFile(apsw.VFSFile):
-    def __init__(self, image: _Image, name: Any, flags: list[int]) -> None:
-        super().__init__("", name, flags)
-        self._image = image
-
-    def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802 (SQLite's name)
-        number, start = divmod(offset, self._image.page_size)  # SQLite never reads across pages
-        return self._image.page(number + 1)[start : start + amount]
-
-    def xFileSize(self) -> int:  # noqa: N802 (SQLite's name)
-        return self._image.size_bytes
+    def size(self) -> int:
+        return self.size_bytes

@@ -26,6 +26,7 @@ from dqlite_py.cluster.join_protocol import (
     join_request_error,
 )
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, derive_probe_key, serve_probe
+from dqlite_py.cluster.refusals import RecentRefusals
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import PREVIOUS_RELEASE
@@ -201,6 +202,7 @@ class JoinService:
         self._random_bytes = random_bytes
         self._pending = PendingChallenges()
         self._admitting = asyncio.Lock()
+        self.refusals = RecentRefusals(clock)
         self._admitted_at_s: dict[int, float] = {}  # by member id, when this leader admitted it
         replica.register_call(ADMIT_PEER_CALL, self._on_admit)
         replica.register_call(ADMIT_READ_REPLICA_PEER_CALL, partial(self._on_admit, is_read_replica=True))
@@ -274,6 +276,9 @@ class JoinService:
 
     async def admit(self, request: JoinRequest) -> JoinResponse:
         """Request the admission of an authenticated server, and return the leader's decision."""
+        return self.refusals.record(request.name, await self._request_admission(request))
+
+    async def _request_admission(self, request: JoinRequest) -> JoinResponse:
         if malformed := join_request_error(request):
             return self._rejection(malformed, retry=False)
         if (partner := self._unstarted_second_voter(request)) is not None:
@@ -317,7 +322,8 @@ class JoinService:
                 audit.log_event("member.remove", member=f"{lost.id:x}")
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
             reason = TRANSIENT_ERRORS.get(type(error), str(error))
-            return self._rejection(f"cannot remove this server's former member yet: {reason}", retry=True)
+            rejection = self._rejection(f"cannot remove this server's former member yet: {reason}", retry=True)
+            return self.refusals.record(request.name, rejection)
         return await self.admit(request)
 
     def _unstarted_second_voter(self, request: JoinRequest) -> Member | None:

@@ -22,6 +22,7 @@ from dqlite_py.cluster.initial_state import load_origin, load_parsed_state_file,
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import MANIFEST_FILE, RESET_FILE, RESET_FLAG_FILE, DataDir, MemberIdentity
+from dqlite_py.journal.discard_marker import DiscardMarker
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -46,6 +47,9 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.seams import Disk
 
+DISCARDED_REASON: Final = (
+    "this member was overwriting its outdated data with a snapshot; use another member's newer data, or a backup"
+)
 LOG_READ_BYTES: Final = 8 << 20
 
 
@@ -95,12 +99,20 @@ def read_surviving_member_state(datadir: DataDir, disk: Disk) -> SurvivingMember
             reason=f"cannot reset the cluster from {datadir.path}: this member never received the cluster's data; "
             "choose another surviving member"
         )
+    if has_discarded_databases(datadir, disk):
+        raise StartRefused(reason=f"cannot reset the cluster from {datadir.path}: {DISCARDED_REASON}")
     if survivor.own_member is None:
         raise StartRefused(
             reason=f"cannot reset the cluster from {datadir.path}: this member was removed from the cluster; choose "
             "another surviving member"
         )
     return survivor
+
+
+def has_discarded_databases(datadir: DataDir, disk: Disk) -> bool:
+    """Return whether a member gave up its databases for a snapshot that it has not installed. Raises CorruptFile."""
+    generation = load_manifest(datadir, disk).generation
+    return DiscardMarker(disk, datadir, generation, catalogs.PRIMARY_DATABASE).load() is not None
 
 
 def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:

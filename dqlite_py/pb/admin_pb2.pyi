@@ -235,6 +235,9 @@ class DescribeResponse(_message.Message):
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     DATA_AGE_S_FIELD_NUMBER: _builtins.int
     DIFFERING_REPLICAS_FIELD_NUMBER: _builtins.int
+    DELAYS_FIELD_NUMBER: _builtins.int
+    REFUSED_JOINS_FIELD_NUMBER: _builtins.int
+    DATABASE_BYTES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -247,6 +250,8 @@ class DescribeResponse(_message.Message):
     """Whether authentication is enabled. Versions before 0.3.0 set neither this nor the next field."""
     data_age_s: _builtins.float
     """Set by a read replica: its local reads see every write that is older. Infinite if that is unknown."""
+    database_bytes: _builtins.int
+    """The total size of this member's databases."""
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenMember]:
         """The other members, ordered by id."""
@@ -295,6 +300,14 @@ class DescribeResponse(_message.Message):
     def differing_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The read replicas whose keys differed at this leader's last corruption check, and were not repaired."""
 
+    @_builtins.property
+    def delays(self) -> _containers.RepeatedCompositeFieldContainer[Global___CatchUpDelay]:
+        """Why members have not caught up. Versions before 0.5.0 set none of the next three fields."""
+
+    @_builtins.property
+    def refused_joins(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedJoin]:
+        """The servers whose join requests this member has refused within the last minute."""
+
     def __init__(
         self,
         *,
@@ -317,10 +330,13 @@ class DescribeResponse(_message.Message):
         backup_settings: Global___BackupSettings | None = ...,
         data_age_s: _builtins.float | None = ...,
         differing_replicas: _abc.Iterable[_builtins.int] | None = ...,
+        delays: _abc.Iterable[Global___CatchUpDelay] | None = ...,
+        refused_joins: _abc.Iterable[Global___RefusedJoin] | None = ...,
+        database_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "databases_near_quota", b"databases_near_quota", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
@@ -484,6 +500,7 @@ class DiskSpace(_message.Message):
     AVAILABLE_BYTES_FIELD_NUMBER: _builtins.int
     SQL_FLOOR_BYTES_FIELD_NUMBER: _builtins.int
     KEYS_FLOOR_BYTES_FIELD_NUMBER: _builtins.int
+    NEEDS_SECOND_COPY_FIELD_NUMBER: _builtins.int
     member_id: _builtins.int
     free_bytes: _builtins.int
     capacity_bytes: _builtins.int
@@ -493,6 +510,8 @@ class DiskSpace(_message.Message):
     """Writes that enlarge an SQL database must leave this much available."""
     keys_floor_bytes: _builtins.int
     """Writes that add keys or leases must leave this much available."""
+    needs_second_copy: _builtins.bool
+    """Whether the member's release needs room for a second copy of the databases for every snapshot."""
     def __init__(
         self,
         *,
@@ -502,10 +521,11 @@ class DiskSpace(_message.Message):
         available_bytes: _builtins.int = ...,
         sql_floor_bytes: _builtins.int = ...,
         keys_floor_bytes: _builtins.int = ...,
+        needs_second_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "capacity_bytes", b"capacity_bytes", "free_bytes", b"free_bytes", "keys_floor_bytes", b"keys_floor_bytes", "member_id", b"member_id", "sql_floor_bytes", b"sql_floor_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "capacity_bytes", b"capacity_bytes", "free_bytes", b"free_bytes", "keys_floor_bytes", b"keys_floor_bytes", "member_id", b"member_id", "needs_second_copy", b"needs_second_copy", "sql_floor_bytes", b"sql_floor_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -733,3 +753,58 @@ class CheckedDatabase(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CheckedDatabase: _TypeAlias = CheckedDatabase  # noqa: Y015
+
+@_typing.final
+class CatchUpDelay(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    IS_BLOCKED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    is_blocked: _builtins.bool
+    """False if the member is making progress."""
+    reason: _builtins.str
+    remedy: _builtins.str
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+        is_blocked: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_blocked", b"is_blocked", "member_id", b"member_id", "reason", b"reason", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CatchUpDelay: _TypeAlias = CatchUpDelay  # noqa: Y015
+
+@_typing.final
+class RefusedJoin(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IS_TEMPORARY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    reason: _builtins.str
+    is_temporary: _builtins.bool
+    """Whether the server retries by itself."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        is_temporary: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_temporary", b"is_temporary", "name", b"name", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedJoin: _TypeAlias = RefusedJoin  # noqa: Y015

@@ -26,13 +26,16 @@ def _handle_append(raft: RaftState, message: Message) -> None:
     """
     log = raft.log
     responses = raft.messages_after_append
-    if message.index < log.committed:
+    last: int | None
+    if raft.needs_snapshot:
+        last = None
+    elif message.index < log.committed:
         # A delayed append, or one from a leader that was elected without this member's committed
         # entries.
         _require_same_history(raft, message.index, message.log_term)
         for entry in message.entries:
             _require_same_history(raft, entry.index, entry.term)
-        last: int | None = log.committed
+        last = log.committed
     else:
         last = log.try_append(message.index, message.log_term, message.entries, message.commit)
     if last is not None:
@@ -40,7 +43,8 @@ def _handle_append(raft: RaftState, message: Message) -> None:
         return
     _require_same_history(raft, message.index, message.log_term)
     raft.trace("rejected MsgApp", log=log, message=message)
-    hint, hint_term = log.find_conflict_by_term(min(message.index, log.last), message.log_term)
+    usable_index = 0 if raft.needs_snapshot else log.last  # no leader's log reaches back to 0
+    hint, hint_term = log.find_conflict_by_term(min(message.index, usable_index), message.log_term)
     responses.append(
         Message(
             _APP_RESP,
@@ -121,6 +125,7 @@ def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
         log.commit_to(snapshot.index)
         return False
     log.restore(snapshot)
+    raft.needs_snapshot = False
     raft.restored_index = snapshot.index
     raft.restore_configuration(state)
     raft.trace("restored snapshot", log=log, snapshot=snapshot)

@@ -297,6 +297,11 @@ class RawNode(RaftState):
         if self.role is Role.LEADER:
             handle_snapshot_status(self, member_id, ok)
 
+    def report_committed(self, index: int, term: int) -> None:
+        """Commit up to an entry that another member knows to be committed, if the log has that entry."""
+        if self.log.matches_term(index, term):
+            self.log.commit_to(index)
+
     def transfer_leader(self, member_id: int) -> None:
         """Request a leadership transfer to ``member_id``; it expires after an election timeout."""
         self._handle(Message(MessageKind.TRANSFER_LEADER, from_=member_id))

@@ -67,6 +67,8 @@ class RaftState:
         self.term_floor = config.term_floor  # see ``RawNode.tick``
         self.diverged_peers: set[int] = set()  # peers that sent impossible messages in this term
         self.is_leaving = False  # this leader was elected with its own removal or demotion in its log
+        # The application sets this on a follower whose state machine is gone; see "Discarded state" in DESIGN.md.
+        self.needs_snapshot = False
         self.successor_match = 0  # see ``witness.check_voter_is_catching_up``
         self.votes: dict[int, bool] = {}
         self.pending_reads = PendingReads()
@@ -120,9 +122,9 @@ class RaftState:
         self.is_learner = own is not None and own.is_learner
 
     def is_promotable(self) -> bool:
-        """Return whether this member may campaign: it is a voter and has no pending snapshot."""
+        """Return whether this member may campaign: it is a voter, and neither needs nor installs a snapshot."""
         own = self.progress.get(self.id)
-        return own is not None and not own.is_learner and self.log.snapshot is None
+        return own is not None and not own.is_learner and self.log.snapshot is None and not self.needs_snapshot
 
     @property
     def is_interim_leader(self) -> bool:

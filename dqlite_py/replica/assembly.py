@@ -32,8 +32,10 @@ from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.export import DatabaseExporter
 from dqlite_py.replica.copy.repair import FileRepairer, RepairSource
 from dqlite_py.replica.copy.scrubber import PageScrubber
+from dqlite_py.replica.copy.snapshot_format import SNAPSHOT_OFFER_CALL
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller, SnapshotReceiver
 from dqlite_py.replica.copy.snapshot_sender import SnapshotSender
+from dqlite_py.replica.copy.snapshot_space import SnapshotSpace
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.replica.core.env import EventLogger, ReplicaEnv
 from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
@@ -191,6 +193,7 @@ class ReplicaComponents:
 
         log = ReplicaLogReader(self.storage, snapshot)
         self.raft = RawNode(raft_config(env, log))
+        self.raft.needs_snapshot = self.databases.discarded_for is not None
         self.driver = RaftDriver(env, self.raft, self.storage)
         self.read_barrier = ReadBarrier(
             env.clock,
@@ -251,7 +254,7 @@ class ReplicaComponents:
         self.applier = EntryApplier(env, databases, self.state_changes, raft, self.storage)
         self.checkpointer = Checkpointer(env, databases, self.state_changes, self.leadership, self.driver)
         self.space_monitor = SpaceMonitor(
-            env, raft, self.transport, self.space_ledger, self.measure_space, self.checkpointer
+            env, raft, self.transport, self.space_ledger, self.measure_space, self.checkpointer, self._waits_for_space
         )
 
     def _build_copying(self) -> None:
@@ -260,7 +263,8 @@ class ReplicaComponents:
         changes, checkpointer, leadership = self.state_changes, self.checkpointer, self.leadership
         self.exporter = DatabaseExporter(env, databases, storage, checkpointer)
         self.snapshot_sender = SnapshotSender(env, databases, checkpointer, driver, transport, membership)
-        self.snapshot_receiver = SnapshotReceiver(env, databases)
+        self._snapshot_space = SnapshotSpace(env, self.raft, transport, databases, checkpointer, leadership)
+        self.snapshot_receiver = SnapshotReceiver(env, databases, self._snapshot_space)
         self.installer = SnapshotInstaller(
             env, self.snapshot_receiver, databases, checkpointer, self.applier, changes, leadership
         )
@@ -287,6 +291,7 @@ class ReplicaComponents:
         register(SPACE_REPORT_CALL, self.space_monitor.serve_space_report)
         register(FITNESS_CALL, self._priority_handoff.serve_fitness)
         register(HOLD_CALL, self._priority_handoff.serve_hold)
+        register(SNAPSHOT_OFFER_CALL, self._snapshot_space.serve_offer)
         register("snapshot.begin", self.snapshot_receiver.serve_begin)
         register("snapshot.chunk", self.snapshot_receiver.serve_chunk)
         register(page_reuse.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_reuse_matching_pages)
@@ -339,11 +344,18 @@ class ReplicaComponents:
             return "it has a damaged database file"
         return "it is overloaded" if self.peer_latency.is_overloaded else ""
 
+    def _waits_for_space(self) -> bool:
+        """Return whether a full disk keeps this member from storing or applying entries."""
+        are_wals_stuck = self.checkpointer.lacks_space and not self.databases.wal_capacity.is_set()
+        return self.driver.is_log_full or are_wals_stuck or self.databases.operations_waiting_for_space > 0
+
     def measure_space(self) -> SpaceReport:
         """Return this member's free-space report. Raises DiskFailed."""
         env = self.env
         owed_bytes = self.storage.bytes_to_preallocate + sum(
-            hosted.db.disk_bytes_for_checkpoint for hosted in self.databases.hosted if hosted.is_sql_open
+            hosted.db.disk_bytes_for_checkpoint
+            for hosted in self.databases.hosted
+            if hosted.is_sql_open and hosted.damage.unusable_file_error is None
         )
         return SpaceReport.measure(env.disk, env.directory, owed_bytes, env.applied.index)
 

@@ -248,14 +248,14 @@ class DatabaseCopy:
     size_bytes: int
     sha256: bytes
     read: Callable[[int], Awaitable[bytes]]  # returns the chunk at an offset
-    close: Callable[[], None]  # deletes the file in the background
+    close: Callable[[], None]  # frees its disk space in the background
     last_write_index: int = 0  # the newest entry whose pages are in the copy
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the contents of the copy in order, one chunk at a time.
 
-        Raises DiskFailed. If the copy is damaged, raises CorruptFile instead of yielding the last
-        chunk.
+        Raises the errors of ``FrozenFile.pread``. If the copy is damaged, raises CorruptFile before
+        the last chunk.
         """
         offset, digest = 0, sha256()
         while offset < self.size_bytes:
@@ -329,6 +329,10 @@ class ReplicaPort(Protocol):
     @property
     def is_read_replica(self) -> bool:
         """Whether this member is a permanent learner that has caught up with the leader at least once."""
+
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether this member has no databases until a snapshot arrives."""
 
     @property
     def applied_index(self) -> int:

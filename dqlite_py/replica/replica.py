@@ -196,6 +196,11 @@ class Replica:
         return member is not None and member.stays_learner and bool(member.client_urls)
 
     @property
+    def awaits_snapshot(self) -> bool:
+        """Whether this member has no databases until a snapshot arrives, because it is new or has discarded them."""
+        return self._components.databases.discarded_for is not None or not self._applied.index
+
+    @property
     def applied_index(self) -> int:
         """The last log index whose effect is visible to local readers."""
         return self._applied.index

@@ -69,9 +69,12 @@ async def recover_state(
     await files.run(lambda: _sync_directories(seams, datadir, manifest.generation))
     await files.run(lambda: _remove_leftovers(seams, datadir, manifest.generation))
     await files.run(lambda: _remove_dropped(seams, datadir, manifest, catalog))
+    databases.discarded_for = await files.run(databases.discard_marker.load)
+    if not databases.discarded_for:
+        await files.run(databases.discard_marker.withdraw)
     commit = storage.initial_state()[0].commit
     servers = sum(not member.is_witness for member in catalog.members)
-    for record in catalog.databases:
+    for record in () if databases.discarded_for else catalog.databases:
         hosted = await databases.open_existing(record, has_other_servers=servers > 1)
         await databases.load_partial_transaction(hosted, manifest.index)
         require_base_index_committed(datadir, record.name, hosted.base_index, commit)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dqlite_py.peers.contract import PeerCounters
 from dqlite_py.replica.assembly import ReplicaComponents
+from dqlite_py.replica.copy.snapshot_format import SNAPSHOT_OFFER_PROTOCOL
 
 
 class ReplicaStats:
@@ -14,6 +15,7 @@ class ReplicaStats:
         self.counters = components.counters
         self.recommended_election_timeouts_ms = components.peer_latency.recommended_timeouts_ms
         self.leader_priorities = components.membership.leader_priorities
+        self.catch_up_delays = components.env.catch_up.current
 
     @property
     def leader_changes_seen(self) -> int:
@@ -55,6 +57,11 @@ class ReplicaStats:
         transport, members = self._components.transport, self._components.env.history.latest.catalog.members
         witnesses = {member.id for member in members if member.is_witness}
         return transport.connected_peers() - (witnesses - transport.inbound_members())
+
+    def needs_second_copy(self, member_id: int) -> bool:
+        """Return whether a peer is known to run a release that copies its databases for every snapshot."""
+        peer_info = self._components.transport.peer_infos().get(member_id)
+        return peer_info is not None and peer_info.protocol_version < SNAPSHOT_OFFER_PROTOCOL
 
     def peer_counters(self) -> dict[int, PeerCounters]:
         """Return the transport's counters for each current peer, by member id."""

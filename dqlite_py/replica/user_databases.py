@@ -471,5 +471,6 @@ class UserDatabases:
 
         See ``DatabaseExporter.copy`` for the errors.
         """
+        await self._databases.primary_open.wait()
         with self._env.tasks.stop_on_fatal():
             return await self._exporter.retry_after_repair(lambda: self._exporter.copy(lambda: self._find(name)))

@@ -221,7 +221,7 @@ class ServerServices:
         """
         config, replica, random_bytes = self._config, self._replica, self._world.random.randbytes
         token = membership.token
-        joins = JoinService(replica, token, self._world.clock, random_bytes)
+        joins = self._joins = JoinService(replica, token, self._world.clock, random_bytes)
         PeerProbeService(
             replica,
             joins,
@@ -275,6 +275,7 @@ class ServerServices:
             lambda: self.auth_service.cache.state.enabled,
             self.webhooks.local_statuses,
             self.data_age.measure_s,
+            self._joins.refusals.current,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

@@ -35,6 +35,7 @@ from dqlite_py.sqlite.connections import (
     translate_open_error,
 )
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES, FrozenFile, FrozenResources
 from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, ReadSnapshots, SnapshotMemory
@@ -80,7 +81,6 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
-MAX_FILE_READ_BYTES: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
 MIN_FRAMES_TO_PRUNE: Final = 256  # new frames from which a scan for superseded pages pays off
 log = logging.getLogger(__name__)
 
@@ -196,6 +196,7 @@ class Database:
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
         self._restore_before_batch: Callable[[], None] = _no_hook  # undoes the caller's state of the running batch
         self._pins = WalPins()
+        self._frozen: tuple[FrozenFile, ...] = ()  # ``freeze_file`` removes those that have ended
         self._snapshots = ReadSnapshots(self._wal, self._vfs, path, self._read_file_page, reader_cache_kib)
         self.budget: TransactionWriteBudget | None = None  # applies to transactions that begin later
         self._open_lock_connection()
@@ -300,6 +301,8 @@ class Database:
             if not self._closed:
                 self._index.unlock(CHECKPOINT_LOCK)
         self._snapshots.close_snapshots()
+        for frozen in self._frozen:
+            frozen.release_file()
         self._wal.truncate_frames(0)  # this also frees the overflow files
         self._index.unmap()
         self._close_index_owner()
@@ -525,6 +528,14 @@ class Database:
         return self._index.frame_and_page_count()[1] * self.page_size or self._file.xFileSize()
 
     @property
+    def file_size_bytes(self) -> int:
+        """The length of the database file, or 0 if it is closed. Thread-safe. Raises DiskFailed."""
+        try:
+            return 0 if self._closed else self._file.xFileSize()
+        except apsw.Error as error:
+            raise translate_error(error, self.path) from error
+
+    @property
     def disk_bytes_for_checkpoint(self) -> int:
         """The disk space that the next checkpoint needs, in bytes. Thread-safe.
 
@@ -533,11 +544,7 @@ class Database:
         """
         if self._wal.checkpointed_frames == self._index.max_frame:
             return 0
-        try:
-            growth_bytes = max(0, self.size_bytes - self._file.xFileSize())
-        except apsw.Error as error:
-            raise translate_error(error, self.path) from error
-        return growth_bytes + len(self._deltas) * self.page_size
+        return max(0, self.size_bytes - self.file_size_bytes) + len(self._deltas) * self.page_size
 
     # --- writing ----------------------------------------------------------------------------------
     def inject_commit(self, batch: FrameBatch) -> WalPosition:
@@ -1019,6 +1026,9 @@ class Database:
         def before_writing(numbers: set[int]) -> None:
             assert end is not None
             self._snapshots.save_pages_before_checkpoint(end)
+            for frozen in self._frozen:
+                frozen.preserve(numbers)
+            self.preserve_frozen_pages(after=end.page_count)  # the file may be truncated
             if save is not None:
                 save({one for one in numbers if one in self._deltas}, self._read_file_page_or_lost)
 
@@ -1035,6 +1045,25 @@ class Database:
             except apsw.Error as error:
                 raise translate_error(error, self.path) from error
         return CheckpointResult(complete, end.max_frame)
+
+    def freeze_file(self, resources: FrozenResources) -> FrozenFile:
+        """Return a view of the file that later checkpoints do not change; see ``FrozenFile``. Event loop only.
+
+        The last checkpoint must have been complete, and none may be running. The caller closes the view.
+        """
+        frozen = FrozenFile(self._file, self.path, self.page_size, resources)
+        self._frozen = (*(one for one in self._frozen if one.failure is None), frozen)
+        return frozen
+
+    @property
+    def has_frozen_views(self) -> bool:
+        """Whether a result of ``freeze_file`` is still in use. Thread-safe."""
+        return any(frozen.failure is None for frozen in self._frozen)
+
+    def preserve_frozen_pages(self, after: int = 0) -> None:
+        """Make the frozen views independent of the file beyond page ``after``. Checkpoint thread only."""
+        for frozen in self._frozen:
+            frozen.preserve(range(after + 1, frozen.page_count + 1))
 
     def _read_file_page(self, number: int) -> bytes:
         """Read a page from the database file, bypassing the WAL. Raises DamagedPageError.

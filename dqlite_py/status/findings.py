@@ -18,6 +18,7 @@ from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from dqlite_py.status.backup_settings import backup_setting_findings
 from dqlite_py.status.backups import backup_findings
+from dqlite_py.status.catch_up import VotingServer, delay_finding, delays_by_member, refused_join_findings, repair_risks
 from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
@@ -112,6 +113,11 @@ class ClusterView:
     def disks(self) -> dict[int, admin_pb2.DiskSpace]:
         """The disk space of each member for which it was reported, by member id."""
         return disk_space_by_member((report.member_id, report.description) for report in self.reports)
+
+    @property
+    def delays(self) -> dict[int, admin_pb2.CatchUpDelay]:
+        """The reason why a member has not caught up, for each member with a known reason."""
+        return delays_by_member(report.description for report in self.reports)
 
     @property
     def auth_enabled(self) -> bool | None:
@@ -294,6 +300,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
     yield from list(_too_old(now)) or list(_leadership(now, now_s)) or _cut_off_from_leader(now)
     yield from _alarms(now)
     yield from _low_disks(now)
+    yield from _catch_up(now)
     yield from _unlisted(now)
     yield from _not_started(now)
     yield from _unconnected(now)
@@ -312,6 +319,8 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
         return Finding(f"cannot query {address}: {reason}", remedy, Severity.CRITICAL)
     if now.is_too_old(member.ID):
         remedy = UPGRADE_ADVICE
+    elif reason == CONNECTION_REFUSED_REASON and member.ID in now.delays and now.is_connected(member.ID):
+        remedy, is_transient = "it is running, and serves clients once it has caught up", True
     elif reason == CONNECTION_REFUSED_REASON and now.is_connected(member.ID):
         reason += ", although other members are connected to it"
         remedy = f"unless it is still starting, {ADVERTISE_ADVICE}"
@@ -563,6 +572,8 @@ def _not_started(now: ClusterView) -> Iterator[Finding]:
     """
     for member in now.members:
         name = member_name(now, member.ID)
+        if member.ID in now.delays:
+            continue  # it is running, and has a finding of its own
         if not (member.clientURLs or member.isWitness) and now.report_of(member.ID) is None:
             yield Finding(
                 f"member {name} ({_joined(member.peerURLs)}) was added but has never started",
@@ -592,6 +603,8 @@ def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
     goal, newest = max_commit_index(before), max_commit_index(now)
     for report in now.reports:
         name, missing = _label(now, report), newest - report.status.raftAppliedIndex
+        if report.member_id in now.delays:
+            continue  # another finding names the cause
         if report.status.raftAppliedIndex < goal:
             kind = "learner" if report.status.isLearner else "member"
             yield Finding(
@@ -624,6 +637,24 @@ def _catch_up_estimate(before: ClusterView, now: ClusterView, report: ServerRepo
 def _duration(seconds: float) -> str:
     minutes = round(seconds / 60)
     return f"{max(round(seconds), 1)} s" if seconds < 100 else f"{minutes} min"
+
+
+def _catch_up(now: ClusterView) -> Iterator[Finding]:
+    """Yield the reasons why servers cannot join or catch up, now or after the loss of a member."""
+    delays, disks, descriptions = now.delays, now.disks, [report.description for report in now.reports]
+    outdated = {disk.member_id for described in descriptions for disk in described.disks if disk.needs_second_copy}
+    servers = []
+    for member in now.members:
+        name, is_voter = member_name(now, member.ID), not member.isLearner
+        if member.ID in delays:
+            yield delay_finding(name, delays[member.ID], is_voter=is_voter, was_queried=_was_queried(now, member))
+        if is_voter and not member.isWitness:
+            servers.append(VotingServer(name, disks.get(member.ID), member.ID in outdated))
+    yield from refused_join_findings(
+        descriptions, [member.name for member in now.members if now.is_connected(member.ID)]
+    )
+    data_bytes = max(described.database_bytes for described in descriptions)
+    yield from repair_risks(servers, data_bytes, has_witness=any(member.isWitness for member in now.members))
 
 
 def _low_disks(now: ClusterView) -> Iterator[Finding]:

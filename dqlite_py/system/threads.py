@@ -11,7 +11,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context, copy_context
 from typing import Any, TypeVar, cast
 
@@ -270,6 +270,10 @@ class ThreadWorkerFactory:
         self._workers = [made for made in self._workers if not made.has_ended]
         self._workers.append(worker)
         return worker
+
+    def create_lock(self) -> AbstractContextManager[object]:
+        """Return a mutex for the jobs of different workers."""
+        return threading.Lock()
 
     def call_on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` on the event loop. Call this from inside a running job.

@@ -223,3 +223,12 @@ class PageChecksums:
             if number <= len(checksums):
                 checksums[number - 1] = UNKNOWN_CHECKSUM
                 self.unsaved_pages.add(number)
+
+    def reject_unknown(self, page_count: int) -> None:
+        """Make the pages without a checksum fail verification, except the first, because the file is losing them.
+
+        SQLite would read them as zeros. Do not store the checksums afterwards.
+        """
+        for number in range(2, page_count + 1):
+            if not self.has_checksum(number):
+                self.set_checksum(number, page_checksum(number, b"discarded"))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing, nullcontext
 from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -13,8 +13,11 @@ from dqlite_py.backup.restore import RestoreSource, restore_data_dir
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.journal import base_index
 from dqlite_py.journal.checksum_file import ChecksumFile
+from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.frozen_file import FrozenResources
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.vfs.checksums import StreamingChecksums
+from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
+from dqlite_py.vfs.overflow import WalOverflow
 from tests.backup.test_restore import ORIGIN, beginning
 from tests.backup.test_snapshot_file import keyspace, table
 
@@ -22,12 +25,19 @@ from tests.backup.test_snapshot_file import keyspace, table
 def test_a_copy_that_was_damaged_before_it_is_packed_makes_no_snapshot(tmp_path: Path) -> None:
     source = table(tmp_path / "app", 10)
     image = bytearray(Path(source.path).read_bytes())
-    sources = [keyspace(tmp_path / "etcd"), replace(source, sha256=sha256(image).digest())]
-    snapshot_file.write_snapshot(str(tmp_path / "sound.zip"), ORIGIN, sources)
-    image[-1] ^= 1
-    Path(source.path).write_bytes(image)
-    with pytest.raises(SnapshotRefused, match="was damaged"):
-        snapshot_file.write_snapshot(str(tmp_path / "damaged.zip"), ORIGIN, sources)
+    checksums = StreamingChecksums(snapshot_file.PAGE_BYTES)
+    checksums.update(bytes(image))
+    known = PageChecksums(snapshot_file.PAGE_BYTES, checksums.checksums)
+    with closing(Database(source.path, page_size=snapshot_file.PAGE_BYTES, checksums=known)) as database:
+        frozen = database.freeze_file(
+            FrozenResources(WalOverflow(OsDisk(), str(tmp_path / "pages")), print, nullcontext())
+        )
+        sources = [keyspace(tmp_path / "etcd"), replace(source, frozen=frozen)]
+        snapshot_file.write_snapshot(str(tmp_path / "sound.zip"), ORIGIN, sources)
+        image[-1] ^= 1
+        Path(source.path).write_bytes(image)
+        with pytest.raises(SnapshotRefused, match="was damaged"):
+            snapshot_file.write_snapshot(str(tmp_path / "damaged.zip"), ORIGIN, sources)
     assert not (tmp_path / "damaged.zip").exists()
 
 

@@ -284,7 +284,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="snapshot-says-newer-frames-than-its-image",
-        within="SnapshotSender._copy",
+        within="describe_file",
         old="hosted.base_write_index",
         new="hosted.last_write_index",
         slip="the latest value is used",

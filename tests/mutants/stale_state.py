@@ -62,7 +62,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="any-catalogue-change-invalidates-the-stage",
-        within="SnapshotSender.snapshot_for",
+        within="SnapshotSender._prepare_for",
         old="self._env.history.first_index_with_member(to)",
         new="self._env.history.latest.index",
         slip="every version of the catalogue is taken for a change of members",

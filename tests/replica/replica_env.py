@@ -13,6 +13,6 @@ from dqlite_py.replica.core.read_index import AppliedIndex
 
 def partial_env(**given: Any) -> ReplicaEnv:
     """Return an environment for member 1 with default limits. Seams that are not given are None."""
-    values: dict[str, Any] = dict.fromkeys(field.name for field in fields(ReplicaEnv))
+    values: dict[str, Any] = dict.fromkeys(field.name for field in fields(ReplicaEnv) if field.init)
     values.update(member_id=1, limits=ReplicaLimits(), applied=AppliedIndex(0), counters=ReplicaCounters())
     return ReplicaEnv(**values | given)

@@ -95,7 +95,7 @@ def cut_power_with_the_first_vote(pair: list[SimReplica]) -> list[Message]:
         step = candidate.driver.step
 
         def stepping(message: Message) -> None:
-            if message.kind is MessageKind.VOTE_RESP and not message.reject:
+            if message.kind is MessageKind.VOTE_RESP and message.from_ == voter.number and not message.reject:
                 granted.append(message)
                 voter.disk.cut_power_at = voter.disk.changes
             step(message)

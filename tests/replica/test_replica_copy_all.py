@@ -48,13 +48,13 @@ def test_all_databases_are_copied_at_one_index(tmp_path: Path, leads: bool) -> N
         writing = asyncio.ensure_future(write())
         for _ in range(5):
             copy = await member.replica.copy_all()
-            (etcd, etcd_path), (app, app_path) = copy.files
+            (etcd, etcd_file), (app, app_file) = copy.files
             assert (etcd.name, app.name, app.quota_bytes) == ("etcd", NAME, 1 << 30)
             assert copy.term == leader.replica.term
-            session = opened(tmp_path, member.disk.read(etcd_path))
+            session = opened(tmp_path, etcd_file.pread(etcd_file.size(), 0))
             ((keys,),) = session.execute("SELECT count(*) FROM revisions").fetchall()
             session.close()
-            session = opened(tmp_path, member.disk.read(app_path))
+            session = opened(tmp_path, app_file.pread(app_file.size(), 0))
             ((rows,),) = session.execute("SELECT count(*) FROM t").fetchall()
             session.close()
             assert keys <= rows <= keys + 1, "one is older than the other"
@@ -126,8 +126,15 @@ def test_a_full_disk_refuses_the_copy_and_a_failing_disk_stops_the_member(
             return OSError(code, os.strerror(code)) if failing else None
 
         leader.disk.fault = fault
-        with pytest.raises(expected_error):
-            await leader.replica.copy_all()
+        copy = await leader.replica.copy_all()
+        await put(leader, b"changed")
+        leader.parts.checkpointer.request_checkpoint()
+        await asyncio.sleep(1.0)
+        if expected_error is CopyRefused:
+            with pytest.raises(CopyRefused):
+                copy.files[0][1].pread(1, 0)
+        else:
+            assert isinstance(leader.stopped_by, expected_error)
         leader.disk.fault = None
         await asyncio.sleep(0.1)
         assert (leader.stopped_by is None) == (expected_error is CopyRefused)
@@ -141,7 +148,7 @@ def test_an_unreadable_copy_raises_disk_failed(tmp_path: Path) -> None:
         await put(leader, b"k")
         copy = await leader.replica.copy_primary_database()
         leader.disk.fault = lambda operation, path: (
-            OSError(5, "I/O") if operation == "pread" and EXPORT_DIRECTORY in path else None
+            OSError(5, "I/O") if operation == "pread" and path.endswith(".sqlite") else None
         )
         with pytest.raises(DiskFailed):
             await copy.read(0)

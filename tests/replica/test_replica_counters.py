@@ -67,6 +67,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
             schedule_outputs=lambda: None,
             wal_capacity=asyncio.Event(),
             lacks_space=False,
+            discarded_for=None,
             role=Role.LEADER,
         )
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)

@@ -16,6 +16,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
 from dqlite_py.replica.network.reachability import PeerView
+from dqlite_py.system.clock import SystemClock
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario
 from tests.replica.replica_env import partial_env
@@ -67,7 +68,9 @@ def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
         too_old_peers=frozenset,
         inbound_members=lambda: frozenset(inbound),
     )
-    wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
+    wait = PeerView(
+        partial_env(history=around, clock=SystemClock()), around, around, around, SUPPORTED_VERSIONS
+    ).why_not_ready()
     assert reason in wait.reason
     assert remedy in wait.remedy
 
@@ -135,7 +138,9 @@ def test_a_read_replica_names_the_leader_that_it_waits_for(witness_leads: bool, 
         connected_peers=lambda: frozenset((2,)),
         too_old_peers=frozenset,
     )
-    wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
+    wait = PeerView(
+        partial_env(history=around, clock=SystemClock()), around, around, around, SUPPORTED_VERSIONS
+    ).why_not_ready()
     assert "n2 (2)" in wait.reason
     assert remedy in wait.remedy
 

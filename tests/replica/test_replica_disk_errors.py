@@ -52,15 +52,14 @@ def test_a_tenants_copy_is_refused_if_its_checkpoint_lacks_space(tmp_path: Path)
     run_scenario(tmp_path, scene, size=1)
 
 
-@pytest.mark.parametrize("is_copy", [True, False], ids=["copy", "scratch"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_failure_to_delete_temporary_files_is_fatal_unless_the_disk_is_full(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_copy: bool, code: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         databases = leader.replica.databases
-        files = await databases.copy("app") if is_copy else databases.new_scratch_directory()
+        files = databases.new_scratch_directory()
 
         def fail(_path: str) -> None:
             raise OSError(code, "simulated")

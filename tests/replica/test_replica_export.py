@@ -20,7 +20,6 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
-from dqlite_py.replica.storage.file_copy import copy_database_file
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import (
@@ -90,6 +89,7 @@ def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(tmp_path: Path) 
         await put_many(leader, "more", 200)
         await leader.replica.checkpoint()
         assert leader.hosted[0].base_index > copy.index
+        assert sha256(await content(copy)).digest() == copy.sha256
         copy.close()
 
     run_scenario(tmp_path, scene)
@@ -136,8 +136,9 @@ def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
 def test_copies_left_by_a_crash_are_deleted_at_the_next_start(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, leader_of(cluster))[0]
-        copy = await member.replica.copy_primary_database()
-        assert copy.size_bytes
+        member.disk.mkdir(f"{member.path}/{EXPORT_DIRECTORY}")
+        member.disk.open(member.parts.exporter.new_temporary_path(), create=True).close()
+        member.disk.sync_dir(member.path)
         member.disk.sync_dir(f"{member.path}/{EXPORT_DIRECTORY}")
         await member.crash()
         assert copies_of(member)
@@ -162,8 +163,13 @@ def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
             return enter(operation, path)
 
         monkeypatch.setattr(leader.disk, "enter", full)
+        copy = await leader.replica.copy_primary_database()
+        assert len(await content(copy)) == copy.size_bytes  # it needs no space until a page changes
+        await put(leader, b"changed")
+        await leader.replica.checkpoint()
         with pytest.raises(CopyRefused):
-            await leader.replica.copy_primary_database()
+            await content(copy)
+        copy.close()
         await gone(leader)
         await put(leader, b"k")
         assert leader.stopped_by is None
@@ -171,18 +177,6 @@ def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
         (await leader.replica.copy_primary_database()).close()
 
     run_scenario(tmp_path, scene)
-
-
-def test_a_copy_ends_at_the_first_chunk_that_may_not_continue(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = leader_of(cluster)
-        await leader.replica.checkpoint()
-        path, permissions = f"{leader.path}/copy", iter([True, False])
-        with pytest.raises(TooManyRequests):
-            copy_database_file(leader.hosted[0].db, leader.disk, path, 1024, lambda: next(permissions))
-        assert len(leader.disk.read(path)) == 1024
-
-    run_scenario(tmp_path, scene, size=1)
 
 
 def test_a_copy_is_refused_before_the_first_election(tmp_path: Path) -> None:

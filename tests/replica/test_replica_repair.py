@@ -272,10 +272,9 @@ def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -
 
 def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim, *others = others_than(cluster, await fill_database(cluster))
+        victim, _ = others_than(cluster, await fill_database(cluster))
         page = damage(victim)
-        for member in [*others, leader_of(cluster)]:
-            member.disk.free = 0  # so that they refuse to make a copy
+        victim.disk.free = 0  # so that no replacement fits
         with pytest.raises(DamagedPage) as caught:
             await victim.replica.copy_primary_database()
         assert caught.value.page == page
@@ -587,12 +586,11 @@ def test_dropping_a_database_deletes_its_partial_download(tmp_path: Any) -> None
             await member.replica.checkpoint()
         victim = others_than(cluster, leader_of(cluster))[0]
         for member in others_than(cluster, victim):
-            member.disk.free = 0  # so that they refuse to make a copy
+            slow_down(member, "files", 2.0)
         damage(victim, "app")
         await victim.parts.scrubber.scrub_all()
         folder = f"{victim.path}/healing"
-        await cluster.wait_for(lambda: victim.disk.exists(folder), "the copy to begin")
-        assert victim.disk.listdir(folder)
+        await cluster.wait_for(lambda: victim.disk.exists(folder) and victim.disk.listdir(folder), "the copy to begin")
         await leader_of(cluster).replica.databases.drop("app")
         await cluster.wait_for(lambda: not victim.disk.listdir(folder), "the copy to go")
 

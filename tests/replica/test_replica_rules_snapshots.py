@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import DqliteError, LeaderChanged
-from dqlite_py.raft import SnapshotTemporarilyUnavailable
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
+from dqlite_py.replica.copy.stage import Stage
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.join import join
@@ -92,11 +92,9 @@ def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -
         await member.crash()
         await member.start()
         slow_down(member, "-writer", 0.2)
-        snapshots = member.snapshots
-        with pytest.raises(SnapshotTemporarilyUnavailable):
-            snapshots.snapshot_for(2)
-        await cluster.wait_for(lambda: snapshots._stage, "a stage")
-        assert snapshots.snapshot_for(2).index >= committed
+        member.want_snapshot()
+        stage = await cluster.wait_for(lambda: member.stage, "a stage")
+        assert stage.header.index >= committed
 
     run_scenario(tmp_path, scene, size=1)
 
@@ -261,22 +259,21 @@ def test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed(tmp_path: P
     run_scenario(tmp_path, scene)
 
 
-def test_a_chunk_damaged_in_the_stage_is_refused(tmp_path: Path) -> None:
+def test_a_chunk_damaged_in_the_stage_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
-        leader = leader_of(cluster)
-        read = leader.snapshots._read
+        read = Stage.read
         damaged = 0
 
-        def damage(path: str, offset: int, length: int) -> bytes:
+        def damage(*arguments: Any) -> bytes:
             nonlocal damaged
-            data = bytearray(read(path, offset, length))
-            if offset and damaged < 1:
+            data = bytearray(read(*arguments))
+            if damaged < 1:
                 damaged += 1
-                data[7] ^= 1  # before the chunk's own checksum is computed
+                data[-7] ^= 1  # before the chunk's own checksum is computed
             return bytes(data)
 
-        leader.snapshots._read = damage  # type: ignore[method-assign]
+        monkeypatch.setattr(Stage, "read", damage)
         await behind.start()
         await caught_up(cluster, behind)
         assert damaged == 1

@@ -106,12 +106,11 @@ def test_two_leaders_may_offer_snapshots_at_once(tmp_path: Path) -> None:
             await put_many(leader, f"more{number}", 2)
             await cluster.settle()
             member.want_snapshot()
-            source = member.snapshots
-            heads.append(await cluster.wait_for(partial(getattr, source, "_stage"), "a stage"))
+            heads.append(await cluster.wait_for(partial(getattr, member, "stage"), "a stage"))
         slow_down(first, "files", 0.2)
         found = await asyncio.gather(
-            leader.snapshots._transfer(first.number, heads[0]),
-            second.snapshots._transfer(first.number, heads[1]),
+            leader.send_stage(heads[0], first.number),
+            second.send_stage(heads[1], first.number),
             return_exceptions=True,
         )
         await asyncio.sleep(1.0)

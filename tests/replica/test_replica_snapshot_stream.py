@@ -78,7 +78,8 @@ def new_sink(disk: SimulatedDisk, worker: Any = None) -> SnapshotReceiver:
     )
     worker = worker or InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
-    return SnapshotReceiver(partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases)
+    space: Any = SimpleNamespace(make_room=lambda _: asyncio.sleep(0), adopt_discarded_files=lambda *_: None)
+    return SnapshotReceiver(partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases, space)
 
 
 def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:
@@ -222,14 +223,10 @@ def new_sink_with_file_worker(disk: SimulatedDisk) -> SnapshotReceiver:
     return new_sink(disk, FileWorker(worker, "/d"))
 
 
-def test_a_snapshot_is_refused_until_there_is_space_for_its_files_and_directory() -> None:
+def test_a_snapshot_is_refused_until_there_is_space_for_its_directory() -> None:
     async def main() -> None:
         disk = SimulatedDisk(Random(0))
         sink = new_sink_with_file_worker(disk)
-        disk.free = sum(map(len, IMAGES.values())) - 1
-        with pytest.raises(CopyRefused):
-            await sink.serve_begin(encode_header(HEAD))
-        disk.free += 1
         disk.fault = lambda operation, _: no_space() if operation == "mkdir" else None
         with pytest.raises(CopyRefused):
             await sink.serve_begin(encode_header(HEAD))

@@ -1,16 +1,21 @@
-"""A staged copy that the sender's disk damages never becomes a receiver's database."""
+"""Pages that the sender's disk damages during a transfer never become a receiver's database."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
-from dqlite_py.errors import CorruptFile
-from tests.kit.simulation.cluster import SimCluster, SimReplica
-from tests.kit.simulation.scenarios import assert_identical, get, leader_of, others_than, put_many, run_scenario
+import pytest
 
-Damage = Callable[[str, int], None]
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import (
+    assert_identical,
+    get,
+    leader_of,
+    others_than,
+    put_many,
+    run_scenario,
+    slow_down,
+)
 
 
 async def leave_one_behind(cluster: SimCluster) -> tuple[SimReplica, SimReplica]:
@@ -25,51 +30,28 @@ async def leave_one_behind(cluster: SimCluster) -> tuple[SimReplica, SimReplica]
     return leader, behind
 
 
-def damage_first_stage(leader: SimReplica, damage: Damage) -> list[str]:
-    """Damage the first staged file when its second chunk is read; return a list with its path."""
-    snapshots = leader.snapshots
-    read = snapshots._read
-    damaged: list[str] = []
-
-    def damaging(path: str, offset: int, length: int) -> bytes:
-        if offset and not damaged:
-            damaged.append(path)
-            damage(path, offset)
-        return read(path, offset, length)
-
-    snapshots._read = damaging
-    return damaged
-
-
-def test_a_flipped_byte_in_the_stage_makes_the_sender_stage_again(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_truncated", [False, True])
+@pytest.mark.parametrize("is_preserved", [False, True])
+def test_damage_on_the_sender_leads_to_another_snapshot(tmp_path: Path, is_preserved: bool, is_truncated: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, behind = await leave_one_behind(cluster)
-
-        def flip(path: str, offset: int) -> None:
-            file = leader.disk.open(path)
-            file.pwrite(bytes([file.pread(1, offset)[0] ^ 1]), offset)
-
-        damaged = damage_first_stage(leader, flip)
         await behind.start()
-        await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot arrived whole")
-        await cluster.wait_for(lambda: behind.replica.applied_index == leader.replica.applied_index, "caught up")
-        assert damaged
-        assert leader.snapshots.sent_count == 1
-        assert await get(behind, b"k59", serializable=True) is not None
+        restore_speed = slow_down(behind, "files", 1.0)
+        stage = await cluster.wait_for(lambda: leader.stage, "a stage")
+        file = leader.disk.open(leader.hosted[0].db.path)
+        if is_preserved:
+            await put_many(leader, "later", 5)
+            await leader.replica.checkpoint()
+            (file,) = stage._views[0]._store._files.values()
+        if is_truncated:
+            file.truncate(1500)
+        else:
+            file.pwrite(bytes([file.pread(1, 1500)[0] ^ 1]), 1500)
+        restore_speed()
+        await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot")
+        assert leader.parts.counters.snapshots_failed.total() == 1
+        await cluster.wait_for(lambda: is_preserved or leader.parts.counters.repaired_databases, "a repair")
+        assert await get(behind, b"k59") is not None
         await assert_identical(cluster)
-
-    run_scenario(tmp_path, scene)
-
-
-def test_a_truncated_stage_stops_the_sender_with_its_path(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader, behind = await leave_one_behind(cluster)
-        damaged = damage_first_stage(leader, leader.disk.cut_file)
-        await behind.start()
-        async with asyncio.timeout(60):
-            await leader.stopped.wait()
-        assert isinstance(leader.stopped_by, CorruptFile)
-        assert damaged[0] in str(leader.stopped_by)
-        assert behind.snapshots_received == 0
 
     run_scenario(tmp_path, scene)

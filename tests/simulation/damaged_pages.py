@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -214,12 +213,12 @@ class DamagedPages:
 
     async def _copy_all(self, member: SimReplica) -> None:
         copy = await member.replica.copy_all()
-        images = [(record.name, path, member.disk.read(path)) for record, path in copy.files]
-        copy.close()
-        for name, path, image in images:
-            # Otherwise the archive refuses the file.
-            if sha256(image).digest() == copy.sha256[path]:
-                await self._compare(name, image)
+        try:
+            images = [(record.name, file.pread(file.size(), 0)) for record, file in copy.files]
+        finally:
+            copy.close()
+        for name, image in images:
+            await self._compare(name, image)
 
     async def _compare(self, name: str, image: bytes) -> None:
         """Require that ``image`` equals the file of an intact member, and matches the model."""

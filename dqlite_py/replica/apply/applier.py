@@ -211,6 +211,8 @@ class EntryApplier:
         entry = entries[position]
         if entry.index <= self._applied.index:
             return position + 1  # a snapshot that was installed meanwhile covers it
+        if self._databases.discarded_for:
+            return len(entries)  # the snapshot that replaces the databases will cover them
         if entry.kind is not EntryKind.NORMAL:
             # The commit must be durable before the change takes effect. Otherwise this member could
             # restart without knowing of it, and depend on members that have been removed.

@@ -1,7 +1,8 @@
 """Measurement of the local disk, and the exchange of free-space reports with the leader.
 
 The leader polls the members. Its request carries all reports and alarms that it has, so every
-member shows the same alarms, and a new leader starts with recent reports.
+member shows the same alarms, and a new leader starts with recent reports. The request and the
+response also carry the reasons why members have not caught up (``core.catch_up``).
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
+from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport, format_mib
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 
 SPACE_POLL_INTERVAL_S: Final = 1.0
@@ -41,6 +43,7 @@ class SpaceMonitor:
     # Returns this member's free-space report.
     _measure: Callable[[], SpaceReport]
     _checkpointer: Checkpointer
+    _waits_for_space: Callable[[], bool]
 
     def __post_init__(self) -> None:
         # Each with the time of its measurement.
@@ -90,14 +93,15 @@ class SpaceMonitor:
         The request carries the other members' reports and the NOSPACE alarms, which are stored
         here.
         """
-        term, full_members, rows, *_ = msgpack.unpackb(payload)
+        term, full_members, rows, *more = msgpack.unpackb(payload)
         if term >= self._raft.term and self._raft.role is not Role.LEADER:
             now_s = self._alarms_heard_s = self._env.clock.now_s()
             self._reports = {
                 member_id: (now_s - age_s, SpaceReport.unpack(fields)) for member_id, age_s, fields in rows
             }
             self._ledger.set_alarms(frozenset(full_members))
-        return self._measure_local().encode()
+            self._env.catch_up.receive(0, more[0] if more else ())
+        return bytes(msgpack.packb([*self._measure_local(), self._env.catch_up.rows_for_leader()]))
 
     def _poll(self, member_ids: frozenset[int]) -> None:
         for member_id in sorted(member_ids):
@@ -107,11 +111,15 @@ class SpaceMonitor:
     async def _call(self, member_id: int) -> None:
         now_s = self._env.clock.now_s()
         rows = [(key, now_s - at_s, report) for key, (at_s, report) in self._reports.items()]
-        payload = msgpack.packb([self._raft.term, sorted(self._ledger.full_members), rows])
+        delays = self._env.catch_up.rows_for_follower(member_id)
+        payload = msgpack.packb([self._raft.term, sorted(self._ledger.full_members), rows, delays])
         try:
             with suppress(RequestRefused, OutcomeUnknown):  # its last report then expires
                 data = await self._transport.call(member_id, SPACE_REPORT_CALL, payload, MAX_REPORT_AGE_S)
-                self._store(member_id, SpaceReport.unpack(msgpack.unpackb(data)))
+                fields = msgpack.unpackb(data)
+                self._store(member_id, SpaceReport.unpack(fields))
+                more = fields[len(SpaceReport._fields) :]  # a witness and a release before 0.5.0 send no delays
+                self._env.catch_up.receive(member_id, more[0] if more else ())
         finally:
             self._polling.discard(member_id)
 
@@ -120,6 +128,7 @@ class SpaceMonitor:
         self._measured_s = self._env.clock.now_s()
         self._store(self._raft.id, report)
         self._log_low_space(report)
+        self._report_full_disk(report)
         self._shorten_log_if_short(report)
         return report
 
@@ -156,6 +165,16 @@ class SpaceMonitor:
         if self._raft.role is Role.LEADER:
             self._alarms_heard_s = self._env.clock.now_s()
             self._ledger.update_alarms()
+
+    def _report_full_disk(self, report: SpaceReport) -> None:
+        """Report it if this follower falls behind, because its disk is full."""
+        delays, own_id = self._env.catch_up, self._raft.id
+        if self._raft.role is Role.LEADER or not self._waits_for_space():
+            delays.resolve(own_id, Cause.DISK_FULL)
+            return
+        needed = format_mib(report.floors.sql_bytes - min(0, report.available_bytes))
+        remedy = f"free {needed} on the disk of {delays.name_of(own_id)}, and check its quota (see docs/disk-space.md)"
+        delays.report(own_id, Cause.DISK_FULL, "its disk has no space for further changes", remedy)
 
     def _log_low_space(self, report: SpaceReport) -> None:
         """Log once when free disk space falls below the minimum for SQL writes, and once when it recovers."""

@@ -1,8 +1,8 @@
 """Point-in-time copies of database files, for backups, clients and the repair of other members.
 
-A copy is made like a snapshot: a checkpoint brings the file up to one log index, and no other
-checkpoint runs while the file is copied. Writers wait neither for the copy nor for a client that
-downloads it slowly.
+A copy is made like a snapshot: a checkpoint brings the file up to one log index, and the file is
+frozen there. It needs disk space only for the pages that change while it is open. Neither writers nor
+checkpoints wait for a client that downloads it slowly.
 
 Administrators, other members and tenants (users of SQL databases) each have their own limit on open
 copies, so none of these groups can lock out another.
@@ -11,8 +11,8 @@ copies, so none of these groups can lock out another.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
@@ -21,7 +21,6 @@ from dqlite_py.errors import (
     CopyRefused,
     CorruptFile,
     DatabaseNotFound,
-    DiskFailed,
     DiskFull,
     NoLeader,
     ReadInterrupted,
@@ -33,18 +32,17 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.loop.tenants import CURRENT_TENANT, FairQuota, Tenant
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
+from dqlite_py.replica.copy.frozen_set import FrozenSet
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
 from dqlite_py.replica.storage.database_set import DatabaseSet
-from dqlite_py.replica.storage.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.seams import Worker
+from dqlite_py.sqlite.frozen_file import FrozenFile
 
 CopyT = TypeVar("CopyT")
 
 
-# Each open copy uses as much disk space as its database.
+# Each open copy may come to use as much disk space as its database.
 MAX_OPEN_COPIES = 2  # for administrators, and the same number for other members
 MAX_TENANT_COPIES = 4  # for all tenants together; one tenant may use half of them
 _RETRY_S: Final = 0.05
@@ -62,9 +60,8 @@ class AllDatabasesCopy:
     index: int  # the files reflect exactly the log entries up to this index
     term: int  # the term of that entry
     partial_transaction_index: int  # the first part of a multi-part transaction in progress, or 0
-    files: tuple[tuple[DatabaseRecord, str], ...]  # each database with the path of its copy
-    close: Callable[[], None]  # deletes the files in the background
-    sha256: Mapping[str, bytes]  # of each file, by path
+    files: tuple[tuple[DatabaseRecord, FrozenFile], ...]
+    close: Callable[[], None]  # frees the disk space in the background
 
 
 def _require_database(find: Callable[[], HostedDatabase | None]) -> HostedDatabase:
@@ -136,35 +133,35 @@ class DatabaseExporter:
         propagate.
 
         Raises:
-            TooManyRequests: too many copies are open, or a SQL client's copy delays etcd's writes.
+            TooManyRequests: too many copies are open.
             NoLeader: ``find`` returned None.
-            CopyRefused: the disk lacks space for the copy.
+            CopyRefused: the disk lacks space for a checkpoint, or for the pages that change meanwhile.
+            CopyAborted: the file was replaced meanwhile.
             DiskFailed: a disk operation failed.
         """
         tenant = CURRENT_TENANT.get()
-        free_slot = self._take_slot(tenant, for_member=for_member)
+        frozen, close = self._new_frozen_set(self._take_slot(tenant, for_member=for_member))
         checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
-        may_continue = None if tenant is None else self._databases.primary_wal_capacity.is_set
-        path, worker = self.new_temporary_path(), self._env.file_worker
         try:
             async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:  # pragma: no cover - concurrent drop
                     raise DatabaseNotFound  # dropped meanwhile, so its file was not checkpointed
-                last_write_index = hosted.base_write_index
-                worker = hosted.checkpoint_worker
-                size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_continue))
+                last_write_index, file = hosted.base_write_index, frozen.freeze(hosted)
+            digest = await frozen.digest(file)
         except BaseException:
-            # The job outlives a cancelled caller, so remove the file on the same worker, after it.
-            self._env.tasks.spawn(self._close(path, worker, free_slot))
+            close()
             raise
-        return DatabaseCopy(
-            index,
-            size_bytes,
-            digest,
-            partial(self._read, path),
-            lambda: self._env.tasks.spawn(self._close(path, self._env.file_worker, free_slot)),
-            last_write_index,
-        )
+        return DatabaseCopy(index, file.size(), digest, partial(self._read, file), close, last_write_index)
+
+    def _new_frozen_set(self, free_slot: Callable[[], None]) -> tuple[FrozenSet, Callable[[], None]]:
+        """Return an empty set, and a function that closes it in the background and frees its slot."""
+        frozen = FrozenSet(self._env, self.new_temporary_path(), lambda floors: floors.temporary_bytes)
+
+        def close() -> None:
+            free_slot()
+            self._env.tasks.spawn(frozen.close())
+
+        return frozen, close
 
     def _take_slot(self, tenant: Tenant | None, *, for_member: bool) -> Callable[[], None]:
         if tenant is None:
@@ -209,79 +206,30 @@ class DatabaseExporter:
     async def copy_all(self) -> AllDatabasesCopy:
         """Return copies of all databases at one index, the current applied index or a later one.
 
-        Raises the same errors as ``copy``. No checkpoint runs meanwhile, so writes wait if they
-        fill the WALs.
+        Raises the same errors as ``copy``.
         """
-        free_slot = self._for_administrators.take()
-        directory, worker = self.new_temporary_path(), self._env.file_worker
-        files, digests = [], {}
+        frozen, close = self._new_frozen_set(self._for_administrators.take())
         try:
             async with self._checkpointer.exclusive():
-                if self._databases.primary is None:  # pragma: no cover - no database yet
+                if self._databases.primary is None:
                     raise NoLeader
                 index = await self._checkpointer.checkpoint_until_complete()
                 term, catalog = (self._storage.term(index), self._env.history.version_at(index).catalog)
                 present = self._databases.databases_in_catalog(catalog)
                 begun = [one.part_indexes_at_base[0] for one in present if one.part_indexes_at_base]
-                size_bytes = sum(one.db.size_bytes for one in present)
-                await worker.run(partial(self._prepare, directory, size_bytes))
-                for hosted in present:
-                    path = f"{directory}/{hosted.record.file_name}"
-                    worker = hosted.checkpoint_worker
-                    _, digests[path] = await worker.run(partial(self._write, hosted, path))
-                    files.append((hosted.record, path))
+                files = tuple((hosted.record, frozen.freeze(hosted)) for hosted in present)
+            for _, file in files:
+                await frozen.digest(file)  # damage that is found now can be repaired before the backup begins
         except BaseException:
-            self._env.tasks.spawn(self._close(directory, worker, free_slot))
+            close()
             raise
-        close = partial(self._close, directory, self._env.file_worker, free_slot)
-        first = min(begun, default=0)
-        return AllDatabasesCopy(index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests)
+        return AllDatabasesCopy(index, term, min(begun, default=0), files, close)
 
     def new_temporary_path(self) -> str:
         """Return an unused path in the data directory. The next start deletes any leftovers."""
         self._number += 1
         return f"{self._directory}/{self._number}"
 
-    async def _close(self, path: str, worker: Worker, free_slot: Callable[[], None]) -> None:
-        free_slot()
-        await worker.run(partial(self._remove, path))
-
-    async def _read(self, path: str, offset: int) -> bytes:
-        return await self._env.file_worker.run(partial(self._read_file, path, offset))
-
-    def _prepare(self, directory: str, size_bytes: int) -> None:
-        """Create a directory for copies, and check that ``size_bytes`` fit into it."""
-        try:
-            self._env.disk.mkdir(directory)
-            require_temporary_space(self._env.disk, directory, size_bytes)
-        except OSError as error:
-            raise copy_error_from(directory, error) from error
-
-    def _write(
-        self, hosted: HostedDatabase, path: str, may_continue: Callable[[], bool] | None = None
-    ) -> tuple[int, bytes]:
-        try:
-            self._env.disk.mkdir(path.rpartition("/")[0])
-            return copy_database_file(hosted.db, self._env.disk, path, CHUNK_BYTES, may_continue)
-        except OSError as error:
-            raise copy_error_from(path, error) from error
-
-    def _read_file(self, path: str, offset: int) -> bytes:
-        try:
-            with closing(self._env.disk.open(path)) as file:
-                return file.pread(CHUNK_BYTES, offset)
-        except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
-
-    def _remove(self, path: str) -> None:
-        """Delete a copy, or a directory of copies."""
-        try:
-            if not self._env.disk.exists(path):
-                return
-            try:
-                self._env.disk.rmtree(path)
-            except NotADirectoryError:
-                self._env.disk.unlink(path)
-        except OSError as error:
-            if error.errno not in NO_SPACE_ERRNOS:  # otherwise the next start deletes it
-                raise DiskFailed(path=path, detail=str(error)) from error
+    async def _read(self, file: FrozenFile, offset: int) -> bytes:
+        with self._env.tasks.stop_on_fatal():
+            return await self._env.file_worker.run(partial(file.pread, CHUNK_BYTES, offset))

@@ -8,12 +8,12 @@ not support the call, or lacks the database, is sent every page.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from typing import Final
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.sqlite.database import MAX_FILE_READ_BYTES, Database
+from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
 
 PAGE_DIGESTS_CALL: Final = "snapshot.own"
 DIGEST_WINDOW_BYTES: Final = 4 << 20  # of the file per call; the receiver holds as much in memory
@@ -28,19 +28,21 @@ def page_digests(image: bytes, page_size: int) -> bytes:
     )
 
 
-def find_matching_pages(database: Database, offset: int, wanted_digests: bytes) -> dict[int, bytes]:
-    """(on the writer thread) Return the pages of the local database file that match the snapshot sender's digests.
+def find_matching_pages(
+    read: Callable[[int, int], bytes], page_size: int, offset: int, wanted_digests: bytes
+) -> dict[int, bytes]:
+    """Return the pages of a local database file that match the snapshot sender's digests. Blocks.
 
-    ``wanted_digests`` has one digest per page, starting at byte ``offset``. The result maps file
-    offsets to pages.
+    ``read`` takes an offset and a length. ``wanted_digests`` has one digest per page, starting at
+    byte ``offset``. The result maps file offsets to pages.
     """
-    page_size, pages = database.page_size, {}
+    pages = {}
     step = max(1, MAX_FILE_READ_BYTES // page_size)
     count = len(wanted_digests) // DIGEST_BYTES
     for first in range(0, count, step):
         at = offset + first * page_size
         try:
-            data = database.read_file_bytes(at, min(step, count - first) * page_size)
+            data = read(at, min(step, count - first) * page_size)
         except CorruptFile:  # pragma: no cover - concurrent snapshot
             continue  # a checkpoint is writing these pages, or the scrubber will find the damage
         for start in range(0, len(data), page_size):

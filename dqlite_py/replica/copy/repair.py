@@ -41,8 +41,8 @@ from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import DatabaseExporter
+from dqlite_py.replica.copy.repair_space import RepairSpace
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.core.free_space import require_temporary_space
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
@@ -80,6 +80,8 @@ class RepairSource:
         damaged too, or RequestTimeout if this member does not apply the requested index in time.
         """
         creation_index, index = msgpack.unpackb(payload)
+        if self._databases.discarded_for:
+            raise PeerFailed(detail="the member is receiving a snapshot")
         await self._env.applied.wait_within(index, _CATCH_UP_TIMEOUT_S)
 
         def find() -> HostedDatabase:
@@ -110,7 +112,10 @@ class RepairSource:
         copy = self._open[number][0]
         self._open[number] = copy, self._env.clock.now_s()
         if offset < copy.size_bytes:
-            return await copy.read(offset)
+            try:
+                return await copy.read(offset)
+            except CorruptFile as error:
+                raise SnapshotDamaged(detail=str(error)) from error
         self._close(number)
         return b""
 
@@ -151,6 +156,7 @@ class FileRepairer:
     def __post_init__(self) -> None:
         self._directory = f"{self._env.directory}/{REPAIR_DIRECTORY}"
         self._repaired_s: dict[int, float] = {}  # the time of the last repair, by creation index
+        self._space = RepairSpace(self._env, self._databases, self._checkpointer)
         self._transfer_lock = asyncio.Lock()
 
     def try_repair(self, error: CorruptFile) -> bool:
@@ -163,7 +169,7 @@ class FileRepairer:
         if hosted is None:
             return False
         page = error.page if isinstance(error, DamagedPage) else 0
-        if page in hosted.damage.page_numbers:
+        if page in hosted.damage.page_numbers or (hosted.damage.page_numbers and hosted.damage.unusable_file_error):
             return True
         number = hosted.record.creation_index
         repaired_s = self._repaired_s.get(number)
@@ -210,7 +216,7 @@ class FileRepairer:
         self._env.tasks.spawn(self._avoid_leadership(hosted))
         while hosted in self._databases.hosted:
             await self._transfer_leadership(set())
-            # Try the leader last: it cannot checkpoint while it copies, which may block writes.
+            # Try the leader last, because all writes depend on its disk.
             servers = self._transport.peer_ids() & self._membership.other_server_ids()
             # Only a permanent learner, which may be slow, comes after it.
             is_learner, leader_id = self._env.history.latest.catalog.is_permanent_learner, self._driver.raft.leader_id
@@ -265,15 +271,17 @@ class FileRepairer:
         """Download a database file from a member and verify its SHA-256."""
         record, call = hosted.record, self._transport.call
         path = f"{self._directory}/{record.file_name}"
-        # Check the space first, or the source would copy the whole file on every futile attempt.
-        await self._env.file_worker.run(partial(self._prepare, path, about_bytes))
+        # Check the space first, or the source would read the whole file on every futile attempt.
+        await self._space.must_discard(hosted, path, about_bytes)
         request = msgpack.packb([record.creation_index, self._env.applied.index])
         response = await call(member_id, "copy.begin", request, _COPY_TIMEOUT_S)
         number, index, last_write_index, size_bytes, digest = msgpack.unpackb(response)
         received = FetchedDatabaseFile(
             path, BaseIndex(index=index, last_write_index=last_write_index), StreamingChecksums(record.page_size)
         )
-        await self._env.file_worker.run(partial(self._prepare, path, size_bytes))
+        if await self._space.must_discard(hosted, path, size_bytes):  # the source has just verified its file
+            await self._space.discard(hosted)
+        await self._env.file_worker.run(lambda: self._env.file_disk.open(path, create=True).close())
         offset, hasher = 0, sha256()
         while True:
             request = msgpack.packb([number, offset])
@@ -288,29 +296,6 @@ class FileRepairer:
             raise PeerFailed(detail=f"the copy of {record.name} does not match its SHA-256")
         await self._env.file_worker.run(partial(self._sync, path))
         return received
-
-    def _prepare(self, path: str, size_bytes: int) -> None:
-        self._env.file_disk.mkdir(self._directory)
-        self._remove(path)
-        try:
-            self._free_space_for(size_bytes)
-        except OSError as error:
-            raise copy_error_from(path, error) from error
-        self._env.file_disk.open(path, create=True).close()
-
-    def _free_space_for(self, size_bytes: int) -> None:
-        """Delete retained damaged files, oldest first, until a copy of this size fits."""
-        directory = self._databases.quarantine_directory
-        kept = self._env.file_disk.listdir(directory) if self._env.file_disk.exists(directory) else []
-        while True:
-            try:
-                require_temporary_space(self._env.file_disk, self._directory, size_bytes)
-            except OSError:
-                if not kept:
-                    raise
-                self._env.file_disk.unlink(f"{directory}/{kept.pop(0)}")
-            else:
-                return
 
     def _remove(self, path: str) -> None:
         """Delete the temporary file that a repair downloaded, if it still exists."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import astuple, dataclass
-from typing import Any
+from typing import Any, Final
 from zlib import crc32
 
 import msgpack
@@ -17,6 +17,9 @@ import msgpack
 from dqlite_py.errors import NewerFormat, SnapshotDamaged
 from dqlite_py.raft import ConfState
 from dqlite_py.replica.core.catalog import DatabaseRecord
+
+SNAPSHOT_OFFER_CALL: Final = "snapshot.offer"  # its payload is a header without digests
+SNAPSHOT_OFFER_PROTOCOL: Final = 8  # the first version of the peer protocol with that call
 
 _VERSION = 1
 _SEAL = struct.Struct(">BI")
@@ -52,6 +55,11 @@ class SnapshotHeader:
     conf_state: ConfState
     catalog: bytes
     files: tuple[SnapshotFile, ...]
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the files."""
+        return sum(file.size_bytes for file in self.files)
 
 
 @dataclass(frozen=True, slots=True)

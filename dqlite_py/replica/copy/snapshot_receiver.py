@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
@@ -19,12 +20,14 @@ from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.snapshot_format import (
+    SnapshotChunk,
     SnapshotHeader,
     decode_chunk,
     decode_header,
     decode_int_pair,
     encode_int_pair,
 )
+from dqlite_py.replica.copy.snapshot_space import SnapshotSpace
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import CatalogVersion
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -69,8 +72,9 @@ class SnapshotReceiver:
     disk, a call raises CopyRefused and the files received so far are deleted.
     """
 
-    def __init__(self, env: ReplicaEnv, databases: DatabaseSet) -> None:
+    def __init__(self, env: ReplicaEnv, databases: DatabaseSet, space: SnapshotSpace) -> None:
         self._env = env
+        self._space = space
         self._databases = databases
         self._incoming: IncomingSnapshot | None = None
         self._lock = asyncio.Lock()
@@ -80,6 +84,9 @@ class SnapshotReceiver:
     async def serve_begin(self, payload: bytes) -> bytes:
         """Start or resume a transfer, and return the file number and offset to continue at."""
         header = decode_header(payload)
+        # This may wait for a checkpoint, which takes the lock below in ``discard_if_obsolete``.
+        if self._incoming is None or self._incoming.header != header:
+            await self._space.make_room(header)
         async with self._lock:  # two leaders may send snapshots, or one may retry
             if self.is_installing:
                 raise PeerFailed(detail="the member is still installing another snapshot")
@@ -137,8 +144,7 @@ class SnapshotReceiver:
         for disk in self._disks():
             disk.mkdir(directory)
             disk.sync_dir(directory.rpartition("/")[0])
-        if self._env.file_disk.free_bytes(directory) < sum(file.size_bytes for file in header.files):
-            raise CopyRefused
+        self._space.adopt_discarded_files(header, generation)
 
     def _remove(self, generation: int, abandoned: IncomingSnapshot | None) -> None:
         # Not covered: concurrent snapshot.
@@ -175,16 +181,33 @@ class SnapshotReceiver:
         if position != incoming.position:  # pragma: no cover - repeated message
             raise PeerFailed(detail=f"snapshot pages {position[0]}/{position[1]} out of order")
         file = incoming.header.files[request.file_number]
-        hosted = self._databases.find_by_creation_index(file.creation_index)
-        if hosted is None or hosted.record.page_size != file.page_size:
+        reused = await self._find_reusable_pages(incoming, request)
+        if reused is None:
             return b""
-        search = partial(page_reuse.find_matching_pages, hosted.db, request.offset, request.data)
-        reused = await hosted.writer.run(search)
         ends = range(0, len(request.data) // page_reuse.DIGEST_BYTES * file.page_size, file.page_size)
         response = bytes(request.offset + at in reused for at in ends)
         if not await self._store(incoming, lambda: self._adopt(incoming, position, reused)):
             raise PeerFailed(detail="the snapshot transfer advanced while pages were being compared")
         return response
+
+    async def _find_reusable_pages(self, incoming: IncomingSnapshot, request: SnapshotChunk) -> dict[int, bytes] | None:
+        """Return the local pages that match the request's digests; None if there is no older file to compare."""
+        file, disk = incoming.header.files[request.file_number], self._env.file_disk
+        search = partial(
+            page_reuse.find_matching_pages, page_size=file.page_size, offset=request.offset, wanted_digests=request.data
+        )
+        hosted = self._databases.find_by_creation_index(file.creation_index)
+        if hosted is not None and hosted.record.page_size == file.page_size:
+            return await hosted.writer.run(partial(search, hosted.db.read_file_bytes))
+        path = self._databases.file_path(incoming.generation, file.record)
+
+        def search_overwritten_file() -> dict[int, bytes] | None:
+            if not disk.exists(path):
+                return None
+            with closing(disk.open(path)) as old:
+                return search(lambda at, length: old.pread(length, at)) if old.size() > request.offset else None
+
+        return await self._store(incoming, search_overwritten_file)
 
     def _adopt(self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]) -> bool:
         """Fill the next part of an incoming snapshot with matching pages from the local database.
@@ -212,12 +235,14 @@ class SnapshotReceiver:
             self._write(incoming, incoming.position, b"".join(run))
 
     def _write(self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes) -> None:
+        if incoming is not self._incoming:
+            raise PeerFailed(detail="the member is not receiving this snapshot")
         if position != incoming.position:  # pragma: no cover - repeated message
             return  # a retry that was queued behind the original
         expected = incoming.header.files[incoming.file_number]
         if incoming.file is None:
             path = self._databases.file_path(incoming.generation, expected.record)
-            incoming.file = self._env.file_disk.open(path, create=True)
+            incoming.file = self._env.file_disk.open(path, create=not self._env.file_disk.exists(path))
             incoming.digest = sha256()
             incoming.checksums[expected.name] = StreamingChecksums(expected.page_size)
         incoming.file.pwrite(data, incoming.offset)
@@ -327,6 +352,7 @@ class SnapshotInstaller:
             self._leadership.detach_all_databases()
             for hosted in self._databases.databases_with_open_files:
                 await hosted.wait_for_rollback()
+                await hosted.detach_copies()
             await self._databases.close()
             manifest = LogManifest(
                 generation=incoming.generation,
@@ -337,7 +363,7 @@ class SnapshotInstaller:
             )
             await retry_while_disk_full(partial(self._changes.write_log_manifest, manifest))
             await self._changes.restart_log_at_snapshot(manifest)
-            self._databases.generation = incoming.generation
+            self._databases.generation, self._databases.discarded_for = incoming.generation, None
             for record in catalog.databases:
                 hosted = await self._databases.open_existing(record)
                 await self._databases.load_partial_transaction(hosted, header.index)

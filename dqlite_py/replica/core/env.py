@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.replica.core.catalog import CatalogHistory
+from dqlite_py.replica.core.catch_up import CatchUpDelays
 from dqlite_py.replica.core.counters import ReplicaCounters
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
@@ -42,3 +43,8 @@ class ReplicaEnv:
     history: CatalogHistory
     tasks: OwnedTasks = field(default_factory=OwnedTasks)
     counters: ReplicaCounters = field(default_factory=ReplicaCounters)
+    catch_up: CatchUpDelays = field(init=False)
+
+    def __post_init__(self) -> None:
+        delays = CatchUpDelays(self.member_id, self.clock, self.history, self.log_info, self.log_warning)
+        object.__setattr__(self, "catch_up", delays)

@@ -8,7 +8,7 @@ deletions that free space.
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -121,6 +121,18 @@ def require_statement_journal_space(disk: Disk, directory: str, size_bytes: int)
     Journals may fill the disk further than other temporary files, because deletions need them on a
     nearly full disk.
     """
-    reserve_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
-    if disk.free_bytes(directory) < size_bytes + reserve_bytes:
+    require_space_above(lambda floors: floors.reserve_bytes, disk, directory, size_bytes)
+
+
+def require_space_above(
+    floor_bytes: Callable[[FreeSpaceFloors], int], disk: Disk, directory: str, size_bytes: int
+) -> None:
+    """Raise OSError (ENOSPC) unless ``size_bytes`` more leave the chosen floor free. This is a blocking call."""
+    floors = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory))
+    if disk.free_bytes(directory) < size_bytes + floor_bytes(floors):
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
+
+
+def format_mib(size_bytes: int) -> str:
+    """Format a size for a message. It is rounded up, so that freeing the stated amount is enough."""
+    return f"{-(-10 * size_bytes // _MIB) / 10:.1f} MiB"

@@ -10,6 +10,7 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 
 UNREACHABLE_GRACE_S: Final = 3.0
@@ -22,6 +23,10 @@ ADVICE_MAJORITY_LOST: Final = (
 )
 ADVICE_WITNESS_ALONE: Final = (
     "if the servers are permanently lost, see docs/disaster-recovery.md; a witness cannot be reset"
+)
+ADVICE_NO_DATABASES: Final = (
+    "this member has no databases until it has received a snapshot, so it cannot be reset; if the other "
+    "servers are permanently lost, see docs/disaster-recovery.md"
 )
 ADVICE_WITNESS_OVERFLOWED: Final = (
     "if the witness logs that it has discarded entries that a server needs, start the server that is down; if "
@@ -58,6 +63,7 @@ class UnreachablePeers:
         """Record that a member is connected again."""
         self._missing.pop(member_id, None)
         self._logged.pop(member_id, None)
+        self._env.catch_up.resolve(member_id, Cause.ADDRESS)
 
     def warn_if_overdue(self) -> None:
         """Log a warning for each lasting outage, and again if its reason or remedy changes.
@@ -72,6 +78,7 @@ class UnreachablePeers:
             if member is None:
                 self.mark_reachable(member_id)  # the member was removed
             elif now_s - since_s >= UNREACHABLE_GRACE_S:
+                self._report_unreachable_joiner(member, reason)
                 remedy = self._remedy(member_id)
                 if self._logged.get(member_id) == (reason, remedy):
                     continue
@@ -80,6 +87,14 @@ class UnreachablePeers:
                     "a member is unreachable",
                     {"peer": f"{member_id:x}", "peer_name": member.name, "reason": reason, "remedy": remedy},
                 )
+
+    def _report_unreachable_joiner(self, member: Member, reason: str) -> None:
+        """On the leader, report a new member that has connected, but cannot be dialed. It would seem to be down."""
+        is_new = member.is_learner and not member.client_urls
+        if is_new and self._raft.leader_id == self._raft.id and member.id in self._transport.inbound_members():
+            remedy = "check its firewall, or restart it with an address in --initial-advertise-peer-urls that works"
+            reason = f"it is running, but the leader cannot connect to it: {reason}"
+            self._env.catch_up.report(member.id, Cause.ADDRESS, reason, remedy, REPORT_LIFETIME_S)
 
     def _remedy(self, member_id: int) -> str:
         """Return the operator's next step for an unreachable member.
@@ -114,6 +129,8 @@ class UnreachablePeers:
                 f"first repair the connection to {', '.join(names)}, which is still running: check the peer "
                 "certificates, the token and the firewall"
             )
+        if self._raft.needs_snapshot:
+            return ADVICE_NO_DATABASES
         own = catalog.member(self._raft.id)
         return ADVICE_WITNESS_ALONE if own is not None and own.is_witness else ADVICE_MAJORITY_LOST
 
@@ -185,6 +202,9 @@ class PeerView:
                 f"the witness {_label(leader)} is the leader until a server has caught up from its log",
                 ADVICE_WITNESS_OVERFLOWED,
             )
+        if delay := self._env.catch_up.own_delay_as_logged():
+            remedy = delay.remedy if delay.is_blocked else "wait; `dqlite-py status --cluster` shows its progress"
+            return NotReadyReason(f"this member has not caught up: {delay.reason}", remedy)
         if own is not None and own.stays_learner:
             return NotReadyReason(
                 f"this read replica has not caught up with the leader {_label(leader)} yet",

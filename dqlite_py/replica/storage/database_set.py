@@ -23,6 +23,7 @@ from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DAMAGED_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY, DataDir
+from dqlite_py.journal.discard_marker import DiscardMarker, MissingEntry
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.replica.contract import StateMachine
@@ -89,6 +90,8 @@ class DatabaseSet:
         self._files = files
         self._limits = limits
         self.generation = 0
+        # Set while this member has no databases, because a snapshot needed their space.
+        self.discarded_for: MissingEntry | None = None
         self.operations_waiting_for_space = 0  # the applier may be blocked by one of them
         # See ``FileRepairer.try_repair``.
         self.try_repair: Callable[[CorruptFile], bool] = lambda _: False
@@ -139,6 +142,11 @@ class DatabaseSet:
     def quarantine_directory(self) -> str:
         """The directory in which damaged files are kept after they have been replaced."""
         return f"{self._paths.path}/{DAMAGED_DIRECTORY}"
+
+    @property
+    def discard_marker(self) -> DiscardMarker:
+        """The file that records whether the current generation is discarded."""
+        return DiscardMarker(self._seams.disk, self._paths, self.generation, PRIMARY_DATABASE)
 
     def file_path(self, generation: int, record: DatabaseRecord) -> str:
         """Return the path of a database's file."""
@@ -487,6 +495,7 @@ class DatabaseSet:
         if hosted not in self._dropped:  # pragma: no cover - concurrent drop
             return  # a snapshot has replaced all databases meanwhile
         await self.persist_base_index(hosted, BaseIndex(index, hosted.last_write_index))
+        await hosted.detach_copies()
         await hosted.close()
         self._dropped.remove(hosted)
         self._nonempty_wals.pop(hosted.record.creation_index, None)

@@ -732,6 +732,11 @@ class HostedDatabase:
         return await self.checkpoint_worker.run(job)
 
     # --- closing ----------------------------------------------------------------------------------
+    async def detach_copies(self) -> None:
+        """Let the open snapshots and copies of this database outlive its file, if the disk has room for them."""
+        if self.db.has_frozen_views:
+            await self.checkpoint_worker.run(self.db.preserve_frozen_pages)
+
     async def close(self) -> None:
         """Close all connections and stop the threads, without writing anything."""
         self.is_sql_open = False

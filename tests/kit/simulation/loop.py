@@ -12,6 +12,7 @@ import gc
 import random
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import nullcontext
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -230,6 +231,9 @@ class SimWorkers:
     def create_worker(self, name: str) -> SimWorker:
         self._made += 1
         return SimWorker(self, self._loop, name, random.Random(f"{self._seed}/{self._made}/{name}"))
+
+    def create_lock(self) -> Any:
+        return nullcontext()  # simulated jobs never overlap
 
     def call_on_loop(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(self._call_unless_stopped, callback)

@@ -9,6 +9,8 @@ from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
 from dqlite_py.replica.copy.snapshot_sender import SnapshotSender
+from dqlite_py.replica.copy.snapshot_transfer import SnapshotTransfer
+from dqlite_py.replica.copy.stage import Stage
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
@@ -133,6 +135,16 @@ class Probe:
     def snapshots_received(self) -> int:
         """The number of snapshots received completely."""
         return self.parts.counters.snapshots_received.total()
+
+    @property
+    def stage(self) -> Stage | None:
+        """The stage, if it is ready to be sent."""
+        use = self.snapshots._use
+        return use.stage if use is not None and use.is_usable else None
+
+    async def send_stage(self, stage: Stage, to: int) -> None:
+        """Send the files of a stage, without the Raft message that would install them."""
+        await SnapshotTransfer(self.parts.env, self.parts.transport, stage, to).run()
 
     def want_snapshot(self) -> None:
         """Request a snapshot, as the Raft core does for a member that is too far behind."""

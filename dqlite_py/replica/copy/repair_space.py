@@ -1,0 +1,83 @@
+"""Disk space for the replacement of a damaged database file: beside that file if possible, or else in its place."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from dqlite_py.errors import CopyRefused, CorruptFile
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import FreeSpaceFloors, format_mib
+from dqlite_py.replica.storage.database_set import DatabaseSet, truncate_file
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+
+# If the only other server failed during the repair, the damaged file would be all that is left.
+_MIN_SERVERS_TO_DISCARD: Final = 3
+
+
+@dataclass(eq=False, repr=False)
+class RepairSpace:
+    """Decides whether another member's file fits on this disk, and makes room for it. Event loop only."""
+
+    _env: ReplicaEnv
+    _databases: DatabaseSet
+    _checkpointer: Checkpointer
+
+    async def must_discard(self, hosted: HostedDatabase, path: str, size_bytes: int) -> bool:
+        """Clear ``path`` for a download, and return whether that fits only without the damaged file.
+
+        Raises CopyRefused or DiskFull if it does not fit at all.
+        """
+        delays, own_id, run = self._env.catch_up, self._env.member_id, self._env.file_worker.run
+        lacking_bytes = await run(partial(self._clear, path, size_bytes))
+        must_discard = lacking_bytes > 0
+        servers = self._env.history.latest.catalog.voting_server_ids()
+        if must_discard and (own_id not in servers or len(servers) >= _MIN_SERVERS_TO_DISCARD):
+            lacking_bytes -= max(0, await run(partial(self._size_bytes, hosted)) - hosted.record.page_size)
+        if lacking_bytes > 0:
+            reason = f"its disk has no room to replace a damaged database file of {format_mib(size_bytes)}"
+            remedy = f"free at least {format_mib(lacking_bytes)} on the disk of {delays.name_of(own_id)}"
+            delays.report(own_id, Cause.REPAIR, reason, remedy, 2 * REPORT_LIFETIME_S)
+            raise CopyRefused
+        delays.resolve(own_id, Cause.REPAIR)
+        return must_discard
+
+    def _clear(self, path: str, size_bytes: int) -> int:
+        """Delete retained damaged files, oldest first, until a copy fits. Return the bytes that are still lacking."""
+        disk, directory, quarantine = self._env.file_disk, path.rpartition("/")[0], self._databases.quarantine_directory
+        disk.mkdir(directory)
+        if disk.exists(path):
+            disk.unlink(path)
+        needed_bytes = size_bytes + FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory)).temporary_bytes
+        kept = disk.listdir(quarantine) if disk.exists(quarantine) else []
+        while (lacking_bytes := needed_bytes - disk.free_bytes(directory)) > 0 and kept:
+            disk.unlink(f"{quarantine}/{kept.pop(0)}")
+        return lacking_bytes
+
+    def _path_of(self, hosted: HostedDatabase) -> str:
+        return self._databases.file_path(self._databases.generation, hosted.record)
+
+    def _size_bytes(self, hosted: HostedDatabase) -> int:
+        if not self._env.file_disk.exists(self._path_of(hosted)):
+            return 0
+        with closing(self._env.file_disk.open(self._path_of(hosted))) as file:
+            return file.size()
+
+    async def discard(self, hosted: HostedDatabase) -> None:
+        """Truncate the damaged file to its first page. Reads of any other page fail, also after a restart."""
+        async with self._checkpointer.lock:
+            if hosted not in self._databases.hosted:
+                return  # the database was dropped, or a snapshot has replaced it
+            path, page_size = self._path_of(hosted), hosted.record.page_size
+            self._env.log_warning(
+                "discarding the damaged file, because its replacement needs the space", {"file": path}
+            )
+            error = CorruptFile(path=path, detail="it was discarded to make room for its replacement")
+            hosted.damage.unusable_file_error = hosted.damage.unusable_file_error or error  # this ends its checkpoints
+            page_count = hosted.db.file_size_bytes // page_size
+            await hosted.checkpoint_worker.run(partial(hosted.db.checksums.reject_unknown, page_count))
+            await self._env.file_worker.run(partial(truncate_file, self._env.file_disk, path, page_size))
