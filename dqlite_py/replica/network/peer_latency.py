@@ -131,12 +131,12 @@ class PeerLatencyMonitor:
         )
 
     def _warn_if_too_slow(self) -> None:
-        """Log a warning if a peer's RTT needs a longer election timeout than automatic adaptation allows.
+        """Log a warning if a voter's RTT needs a longer election timeout than automatic adaptation allows.
 
         The warning is repeated only when the needed timeout reaches a new maximum.
         """
-        is_replica = self._env.history.latest.catalog.is_permanent_learner  # it takes no part in elections
-        wanted = {one: wanted_ms for one, wanted_ms in self.recommended_timeouts_ms().items() if not is_replica(one)}
+        voters = self._raft.configuration.voters.ids  # a learner takes no part in elections
+        wanted = {one: wanted_ms for one, wanted_ms in self.recommended_timeouts_ms().items() if one in voters}
         farthest = max(wanted, key=wanted.__getitem__, default=0)
         if wanted and wanted[farthest] > self._warned_ms:
             self._warned_ms = wanted[farthest]
