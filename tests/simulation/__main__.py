@@ -27,7 +27,7 @@ def generate_jobs(options: argparse.Namespace) -> Iterator[SeedJob]:
     for seed in range(options.first, options.first + options.seeds):
         if time.monotonic() > deadline_s:
             return
-        yield SeedJob(seed, options.virtual_seconds, options.operations, options.witness)
+        yield SeedJob(seed, options.virtual_seconds, options.operations, options.witness, not options.young)
 
 
 def parse() -> argparse.Namespace:
@@ -39,6 +39,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--operations", type=int, default=2000, help="client operations of a run")
     parser.add_argument("--processes", type=int, default=2, help="runs side by side")
     parser.add_argument("--witness", action="store_true", help="two servers and a witness")
+    parser.add_argument("--young", action="store_true", help="start from a new cluster with empty disks")
     return parser.parse_args()
 
 
@@ -58,7 +59,8 @@ def show_failure(console: Console, outcome: SeedResult, options: argparse.Namesp
     console.print(
         f"Again: python -m tests.simulation --seeds 1 --first {outcome.seed} "
         f"--virtual-seconds {options.virtual_seconds:g} --operations {options.operations}"
-        + (" --witness" if options.witness else ""),
+        + (" --witness" if options.witness else "")
+        + (" --young" if options.young else ""),
         markup=False,
     )
 

@@ -35,13 +35,6 @@ _LATEST = "SELECT name FROM transfers ORDER BY rowid DESC LIMIT 1"
 _WRITTEN = "SELECT min(number) || ' ' || max(number) FROM sheets"
 
 
-def require_done(answer: pb.ExecuteResponse, what: str) -> None:
-    """Require success. Raise RequestTooLarge for SQLITE_TOOBIG, which here means a full disk."""
-    if answer.error.name == "SQLITE_TOOBIG":
-        raise RequestTooLarge
-    require(not answer.HasField("error"), f"{what}: {answer.error}")
-
-
 class BankClients:
     """All clients of the bank in one run."""
 
@@ -72,11 +65,19 @@ class BankClients:
             raise MemberGone
         return rng.choice(members)
 
+    def _require_done(self, answer: pb.ExecuteResponse, what: str) -> None:
+        """Require success. Raise RequestTooLarge if the write was refused for lack of disk space."""
+        is_full = answer.error.name == "SQLITE_FULL" and self._world.disk_capacity_bytes
+        if is_full or answer.error.name == "SQLITE_TOOBIG":
+            self._world.coverage.hit("SQL writes without space")
+            raise RequestTooLarge
+        require(not answer.HasField("error"), f"{what}: {answer.error}")
+
     async def _found(self, member: SimServer) -> None:
         with suppress(DatabaseExists):  # created by an attempt with an unknown outcome
             await member.request(member.replica.databases.create(NAME))
         answer = await member.request(execute(member, *_MAKE))
-        require_done(answer, "the bank is not founded")
+        self._require_done(answer, "the bank is not founded")
         self._open = True
 
     async def _founder(self) -> None:
@@ -100,7 +101,7 @@ class BankClients:
             try:
                 if rng.random() < 0.5:
                     answer = await self._execute_on_any_member(rng, _REWRITE)
-                    require_done(answer, "sheets")
+                    self._require_done(answer, "sheets")
                     written += 1
                     self._world.coverage.hit("sheets rewritten")
                 else:
@@ -217,7 +218,7 @@ class BankClients:
         moves = statement(_TAKE, (1, source), (-1, target))
         request = execute(member, moves, statement(_NOTE, (name,)), idempotency_key=key)
         answer = await member.request(request)
-        require_done(answer, name)
+        self._require_done(answer, name)
 
     async def _step_by_step(
         self, member: SimServer, key: str, name: str, source: int, target: int, *, pipelined: bool

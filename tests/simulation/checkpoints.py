@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -412,6 +413,13 @@ def run_seeds(simulate: Callable[[int, Path], Counter[str]]) -> int:
         print(f"seed {seed}: {dict(did)}", flush=True)
     print(f"{seeds} seeds: {dict(sorted(met.items()))}, failed: {failed}")
     return len(failed)
+
+
+def run_aged_seeds(simulate: Callable[..., Counter[str]]) -> int:
+    """Run seeds like ``run_seeds``, from the aged state unless the command line ends with ``--young``."""
+    if sys.argv[3:] not in ([], ["--young"]):
+        raise SystemExit("the arguments are: FIRST COUNT [--young]")
+    return run_seeds(partial(simulate, aged=not sys.argv[3:]))
 
 
 if __name__ == "__main__":

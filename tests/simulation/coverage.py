@@ -39,6 +39,7 @@ COVERAGE_EVENTS = (
     "pages put back",
     "power cuts mid-write",
     "full disks",
+    "SQL writes without space",
     "failed syncs",
     "read errors",
     "flipped bits",

@@ -5,7 +5,7 @@ process restarts without a reboot. The caller of a checkpoint may be cancelled, 
 the error. Everything that a client has seen is compared after each start, after an eviction of the
 page cache, and after a power cut.
 
-``python -m tests.simulation.failed_syncs FIRST COUNT`` runs that many seeds.
+``python -m tests.simulation.failed_syncs FIRST COUNT [--young]`` runs that many seeds.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dqlite_py.errors import DiskFailed
 from tests.kit.simulation.disk import failing_sync
 from tests.kit.simulation.scenarios import put
 from tests.simulation import power_cuts
-from tests.simulation.checkpoints import run_seeds
+from tests.simulation.checkpoints import run_aged_seeds
 from tests.simulation.churn import UnexpectedStop
 
 _CHECKPOINT_FILES = (".undo", ".sqlite", ".sums", ".base", "manifest", "/db/", "")
@@ -123,10 +123,10 @@ class FailedSyncs(power_cuts.PowerCuts):
         await self._ready()
 
 
-def run(seed: int, folder: Path) -> Counter[str]:
+def run(seed: int, folder: Path, *, aged: bool = True) -> Counter[str]:
     """Run one seed and return its event counts. Raises if an invariant is violated."""
-    return power_cuts.run(seed, folder, FailedSyncs)
+    return power_cuts.run(seed, folder, FailedSyncs, aged=aged)
 
 
 if __name__ == "__main__":
-    sys.exit(run_seeds(run))
+    sys.exit(run_aged_seeds(run))

@@ -65,6 +65,10 @@ class History:
         self._by_key: dict[bytes, list[Change]] = {}
         self._waiting: list[tuple[int, Callable[[], None]]] = []
 
+    def begin_at(self, revision: int) -> None:
+        """Start from an empty store whose history up to ``revision`` is compacted, as after a restore."""
+        self.revision = self.max_requested_compaction = revision
+
     # --- what members apply -----------------------------------------------------------------------
     def record(self, member: str, first: int, last: int, rows: list[Change], now_s: float) -> None:
         """Record or verify the revisions ``first`` to ``last``, which a member has applied."""

@@ -20,6 +20,7 @@ class SeedJob:
     virtual_seconds: float
     operations: int
     witness: bool = False  # two servers and a witness
+    aged: bool = True
 
 
 def run_job(order: SeedJob) -> SeedResult:
@@ -31,6 +32,7 @@ def run_job(order: SeedJob) -> SeedResult:
             virtual_seconds=order.virtual_seconds,
             operations=order.operations,
             kind=WitnessWorld if order.witness else World,
+            aged=order.aged,
         )
     finally:
         shutil.rmtree(folder)

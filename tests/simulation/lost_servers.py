@@ -3,7 +3,7 @@
 A server is destroyed at any moment at which the witness reports that it covers the other one. That
 server must then become leader with every acknowledged write, whatever faults came before.
 
-``python -m tests.simulation.lost_servers FIRST COUNT`` runs that many seeds.
+``python -m tests.simulation.lost_servers FIRST COUNT [--young]`` runs that many seeds.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from typing import Any
 
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.witness import WitnessLogLimits
+from tests.kit.simulation.aging import start_aged
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import get, put
 from tests.kit.simulation.witness import SimWitness, prepare_witness_cluster
-from tests.simulation.checkpoints import run_seeds
+from tests.simulation.checkpoints import run_aged_seeds
 
 _WITNESS = 1000  # higher than any server's number
 _LOSSES = 4
@@ -38,7 +39,7 @@ class LostServers:
 
     def __init__(self, cluster: SimCluster, witness: SimWitness, rng: random.Random) -> None:
         self._cluster, self._witness, self._rng = cluster, witness, rng
-        self._servers = list(cluster.members)
+        self._servers = cluster.members[:2]
         self._acknowledged: list[bytes] = []
         self.did: Counter[str] = Counter()
 
@@ -52,8 +53,7 @@ class LostServers:
         for writer in writers:
             writer.cancel()
         await asyncio.wait(writers)
-        for server in self._servers:
-            await server.stop()
+        await self._cluster.stop()
         await self._witness.stop()
 
     async def _write(self, client: int) -> None:
@@ -139,16 +139,19 @@ async def _retry(change: Callable[[], Awaitable[Any]]) -> Any:
     return await change()
 
 
-def run(seed: int, folder: Path) -> Counter[str]:
+def run(seed: int, folder: Path, *, aged: bool = True) -> Counter[str]:
     """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/lost servers")
 
     async def main() -> Counter[str]:
         cluster = SimCluster(seed, folder, 2)
         witness = SimWitness(cluster, _WITNESS, WitnessLogLimits(max_bytes=rng.choice((1 << 16, 1 << 20))))
-        prepare_witness_cluster(cluster, witness)
-        await witness.start()
-        await cluster.start()
+        if aged:
+            await start_aged(cluster, witness)
+        else:
+            prepare_witness_cluster(cluster, witness)
+            await witness.start()
+            await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a leader")
         scene = LostServers(cluster, witness, rng)
         await scene.run()
@@ -158,4 +161,4 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
 
 if __name__ == "__main__":
-    sys.exit(run_seeds(run))
+    sys.exit(run_aged_seeds(run))

@@ -21,20 +21,14 @@ from dqlite_py.errors import (
     StartRefused,
     TooManyRequests,
 )
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
 from dqlite_py.kv.store import FIRST_REVISION
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.raft import Message, Role
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.contract import Member
-from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.watch.history import HistoryReader as StoredHistory
 from dqlite_py.watch.hub import WatchHub, WatchLimits
-from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_STORAGE
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.loop import SimClock, quick_jobs
 from tests.kit.simulation.sql_cluster import SqlReplica
@@ -109,16 +103,6 @@ class SimServer(SqlReplica):
         self._shown = FIRST_REVISION
 
     # --- lifecycle --------------------------------------------------------------------------------
-    def prepare_to_join(self, members: tuple[Member, ...]) -> None:
-        """Initialize the disk for a member that has been added but has never run."""
-        datadir = DataDir.open(self.disk, self.path)
-        manifest = joining_manifest(CLUSTER_ID, members)
-        self.disk.mkdir(datadir.generation_path(1))
-        manifests.store(self.disk, self.path, manifest)
-        RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
-        datadir.close()
-
     def clock(self, loop: asyncio.AbstractEventLoop) -> SimClock:
         return self.machine_clock
 

@@ -35,7 +35,7 @@ class MembershipChanges:
     async def _change(self, through: SimServer) -> None:
         view = self._world.newest_view()
         voters = [m.id for m in view if not m.is_learner]
-        learners = [m.id for m in view if m.is_learner]
+        learners = [m.id for m in view if m.is_learner and not m.stays_learner]
         rng = self._rng
         choices = ["joint"] if len(voters) > 1 else []
         if learners:
@@ -45,12 +45,17 @@ class MembershipChanges:
             choices += ["add learner", "add learner"] if not learners else []
         if len(voters) > 1:
             choices += ["remove"] * (2 if len(view) > 3 else 1)
+        if self._world.keeps_read_replica and not any(m.stays_learner for m in view):
+            choices += ["add read replica"] * 2
         if not choices:
             return
         choice = rng.choice(choices)
         self._world.trace(f"membership {choice}: voters {voters}, learners {learners}")
         replica = through.replica
-        if choice.startswith("add"):
+        if choice == "add read replica":
+            url, name = self._world.new_url()
+            await through.request(replica.add_read_replica([url], name=name, token_id=""))
+        elif choice.startswith("add"):
             url, name = self._world.new_url()
             is_learner = choice == "add learner"
             await through.request(replica.add_member([url], is_learner=is_learner, name=name))

@@ -1,10 +1,10 @@
-"""A scenario in which one member loses power repeatedly, so each start builds on the last cut.
+"""A scenario in which a sole voter loses power repeatedly, so each start builds on the last cut.
 
 A checkpoint is interrupted at any operation on any kind of file, sometimes after a cancelled one,
 and so is the following start. All acknowledged data is compared, row by row, after each start.
-Pages are logged as deltas, and no other member could repair a file (invariant "exact delta base").
+Pages are logged as deltas, and no file may need a repair (invariant "exact delta base").
 
-``python -m tests.simulation.power_cuts FIRST COUNT`` runs that many seeds.
+``python -m tests.simulation.power_cuts FIRST COUNT [--young]`` runs that many seeds.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from typing import Any
 
 from dqlite_py.errors import Fatal
 from dqlite_py.pb import rpc_pb2 as rpc
+from tests.kit.simulation.aging import start_aged
 from tests.kit.simulation.cluster import SMALL_LIMITS
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.loop import run_virtual
-from tests.kit.simulation.scenarios import put
-from tests.simulation.checkpoints import RepairFreeCluster, RepairFreeMember, run_seeds
+from tests.kit.simulation.scenarios import assert_identical, put
+from tests.simulation.checkpoints import RepairFreeCluster, RepairFreeMember, run_aged_seeds
 from tests.simulation.churn import MAKE, READING, UnexpectedStop
 from tests.simulation.random_limits import KIB
 
@@ -64,7 +65,7 @@ class PowerCuts:
 
     def __init__(self, cluster: RepairFreeCluster, seed: int) -> None:
         self._cluster = cluster
-        (member,) = cluster.members
+        member = cluster.members[0]
         assert isinstance(member, RepairFreeMember)
         self._member = member
         self._rng = random.Random(f"{seed}/power cuts")
@@ -81,6 +82,7 @@ class PowerCuts:
             await put(member, b"k%d" % number, rng.randbytes(300))
         for _ in range(_ROUNDS):
             await self._round()
+        await assert_identical(self._cluster)
 
     async def _round(self) -> None:
         rng = self._rng
@@ -99,7 +101,7 @@ class PowerCuts:
     async def _ready(self) -> None:
         member = self._member
         await self._cluster.wait_for(lambda: member.stopped_by or self._cluster.leader, "a leader on the data as it is")
-        if member.stopped_by is not None:
+        if member.stopped_by is not None or member.healed_without_need:
             raise UnexpectedStop(member.healed_without_need) from member.stopped_by
 
     async def _change(self) -> None:
@@ -188,7 +190,7 @@ class PowerCuts:
         await self._ready()
 
 
-def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter[str]:
+def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts, *, aged: bool = True) -> Counter[str]:
     """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/limits of power cuts")
     limits = replace(
@@ -202,7 +204,7 @@ def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter
 
     async def main() -> Counter[str]:
         cluster = RepairFreeCluster(seed, folder, 1, limits)
-        await cluster.start()
+        await (start_aged(cluster) if aged else cluster.start())
         scene = course(cluster, seed)
         try:
             await scene.run()
@@ -216,4 +218,4 @@ def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter
 
 
 if __name__ == "__main__":
-    sys.exit(run_seeds(run))
+    sys.exit(run_aged_seeds(run))

@@ -3,7 +3,7 @@
 Writes that a majority forgets are lost. The remaining members must still agree on one history and
 continue with it, whichever member returns with whatever data.
 
-``python -m tests.simulation.restored_disks FIRST COUNT`` runs that many seeds.
+``python -m tests.simulation.restored_disks FIRST COUNT [--young]`` runs that many seeds.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -19,14 +18,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from dqlite_py.errors import DataDiverged, DqliteError, ServerStopped
+from tests.kit.simulation.aging import add_read_replica, start_aged
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import assert_identical, get, put
+from tests.simulation.checkpoints import run_aged_seeds
 from tests.simulation.random_limits import limits_of
 
 KEY = b"k"
 ROUNDS = 3
+_FIRST_NEW_NUMBER = 10
 _ABSENCE_S = 5.0  # longer than a leader lasts without a quorum
 _REPAIRED_WITHIN_S = 120.0
 _RESTARTED_AFTER_S = 10.0
@@ -64,14 +66,18 @@ class RestoredDisks:
         self._copies: dict[int, SimulatedDisk] = {}
         self._era = 0  # incremented by each restore, which may lose earlier writes
         self._newest = (0, 0)  # era and number of the last acknowledged write
+        self._lacks_read_replica = False
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
         """Restore disks several times, and check that all members are identical at the end."""
-        for _ in range(ROUNDS):
+        for number in range(ROUNDS):
             await self._write_and_copy()
             await self._relapse()
             await self._mend()
+            if self._lacks_read_replica:
+                self._lacks_read_replica = False
+                await add_read_replica(self._cluster, self._cluster.make_member(_FIRST_NEW_NUMBER + number))
         await assert_identical(self._cluster)
 
     # --- clients ---------------------------------------------------------------------------------
@@ -100,26 +106,39 @@ class RestoredDisks:
                     raise RestoreViolation(f"{member.name} reads {found!r} after {floor} was acknowledged")
 
     async def _write_and_copy(self) -> None:
-        """Write, with some members down at times, and copy each disk at a random moment."""
+        """Write, with some members down or restarting, and copy each disk at a random moment."""
         rng = self._rng
         for member in self._cluster.members:
-            if rng.random() < 0.3 and self._can_spare_one():
+            if rng.random() < 0.3 and self._can_spare(member):
                 await member.crash()
         for member in rng.sample(self._cluster.members, len(self._cluster.members)):
-            for _ in range(rng.choice((0, 3, 40, 120))):
-                await self._write()
+            await self._write_some()
+            is_stopped_for_copy = member.up and rng.random() < 0.5
+            if is_stopped_for_copy:
+                await member.crash(killed=True)
             self._copies[member.number] = member.disk.copy(random.Random(rng.random()))
-        for _ in range(rng.choice((0, 3, 40, 120))):
-            await self._write()
+            if is_stopped_for_copy:
+                await member.start()
+                await asyncio.sleep(0.1)  # the test kit cannot stop tasks that have not started
+                await self._cluster.wait_for(lambda: self._cluster.leader, "a leader after a restart")
+        await self._write_some()
 
-    def _can_spare_one(self) -> bool:
-        up = sum(member.up for member in self._cluster.members)
-        return up - 1 > len(self._cluster.members) // 2
+    async def _write_some(self) -> None:
+        for _ in range(self._rng.choice((0, 3, 10, 40, 120))):
+            if not await self._write():
+                return
+
+    def _voters(self) -> list[SimReplica]:
+        return [member for member in self._cluster.members if not member.replica.is_learner]
+
+    def _can_spare(self, member: SimReplica) -> bool:
+        voters = self._voters()
+        return sum(voter.up for voter in voters if voter is not member) > len(voters) // 2
 
     # --- disk restores ----------------------------------------------------------------------------
     async def _relapse(self) -> None:
-        """Stop some or all members, restore some of their disks, and start them in random order."""
-        rng, members = self._rng, self._cluster.members
+        """Stop some or all members, restore some of their disks, and start them in random order under writes."""
+        rng, members, voters = self._rng, self._cluster.members, self._voters()
         stopped = members if rng.random() < 0.5 else rng.sample(members, rng.randint(1, 2))
         for member in stopped:
             if member.up:
@@ -129,10 +148,11 @@ class RestoredDisks:
         for member in relapsed:
             member.disk = self._copies[member.number]
             self.did["old disks put back"] += 1
-        self.did["majorities that forgot"] += len(relapsed) > len(members) // 2
+        self.did["majorities that forgot"] += sum(one in relapsed for one in voters) > len(voters) // 2
         self._era += 1
         for member in rng.sample(members, len(members)):
             await asyncio.sleep(rng.choice((0.0, 0.1, 5.0)))
+            await self._write_some()
             if not member.up:
                 await member.start()
 
@@ -141,7 +161,7 @@ class RestoredDisks:
         deadline_s = self._loop.time() + _REPAIRED_WITHIN_S
         while not await self._goes_on():
             if self._loop.time() > deadline_s:
-                raise RestoreViolation("those who are left do not go on")
+                raise RestoreViolation("the remaining members do not serve writes")
             for member in self._members():
                 if member.stopped_by is not None:
                     await self._see_to(member)
@@ -166,7 +186,7 @@ class RestoredDisks:
         if not isinstance(member.stopped_by, DataDiverged):
             raise RestoreViolation(f"{member.name} has ended") from member.stopped_by
         leader = self._cluster.leader
-        if leader is None or leader is member or len(self._cluster.members) <= 2:
+        if leader is None or leader is member or (len(self._voters()) <= 2 and member in self._voters()):
             await asyncio.sleep(_RESTARTED_AFTER_S)
             await member.crash()
             await member.start()
@@ -178,15 +198,17 @@ class RestoredDisks:
                 await member.crash()
                 self._cluster.members.remove(member)
                 self.did["removed"] += 1
+        if member.replica.is_read_replica and member not in self._cluster.members:
+            self._lacks_read_replica = True
 
 
-def run(seed: int, folder: Path) -> Counter[str]:
+def run(seed: int, folder: Path, *, aged: bool = True) -> Counter[str]:
     """Run one seed and return its event counts. Raises if an invariant is violated."""
 
     async def main() -> Counter[str]:
-        size = random.Random(seed).choice((3, 3, 5))
+        size = random.Random(seed).choice((1, 1, 3, 3, 5) if aged else (3, 3, 5))
         cluster = CrashTolerantCluster(seed, folder, size, replace(limits_of(seed), pre_vote=seed % 5 != 0))
-        await cluster.start()
+        await (start_aged(cluster) if aged else cluster.start())
         await cluster.wait_for(lambda: cluster.leader, "a first leader")
         relapses = RestoredDisks(cluster, seed)
         try:
@@ -200,12 +222,5 @@ def run(seed: int, folder: Path) -> Counter[str]:
     return run_virtual(main, limit_s=3600.0)
 
 
-def main() -> None:
-    first, seeds = int(sys.argv[1]), int(sys.argv[2])
-    for seed in range(first, first + seeds):
-        with tempfile.TemporaryDirectory() as folder:
-            print(f"seed {seed}: {dict(run(seed, Path(folder)))}", flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    sys.exit(run_aged_seeds(run))

@@ -38,7 +38,13 @@ class SeedResult:
 
 
 def simulate(
-    seed: int, folder: Path, *, virtual_seconds: float = 60.0, operations: int = 2000, kind: type[World] = World
+    seed: int,
+    folder: Path,
+    *,
+    virtual_seconds: float = 60.0,
+    operations: int = 2000,
+    kind: type[World] = World,
+    aged: bool = False,
 ) -> SeedResult:
     """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
     folder.mkdir(parents=True)
@@ -50,7 +56,7 @@ def simulate(
         worlds.append(world)
         outcome.coverage = world.coverage
         try:
-            await _run_workloads(world, virtual_seconds, operations)
+            await _run_workloads(world, virtual_seconds, operations, aged)
         finally:
             world.is_over = True
             # Stop every member, since errors during the teardown would be meaningless.
@@ -74,10 +80,10 @@ def _describe_failure(error: BaseException) -> str:
     return "".join(traceback.format_exception(error)[-40:])
 
 
-async def _run_workloads(world: World, duration_s: float, operations: int) -> None:
+async def _run_workloads(world: World, duration_s: float, operations: int, aged: bool) -> None:
     """Run all workloads and faults concurrently, and cancel them at the first violation."""
     loop = asyncio.get_running_loop()
-    work = loop.create_task(_work(world, duration_s, operations))
+    work = loop.create_task(_work(world, duration_s, operations, aged))
     await asyncio.wait([work, world.violation], return_when=asyncio.FIRST_COMPLETED)
     if world.violation.done():
         work.cancel()
@@ -87,8 +93,8 @@ async def _run_workloads(world: World, duration_s: float, operations: int) -> No
     work.result()
 
 
-async def _work(world: World, duration_s: float, operations: int) -> None:
-    await world.start()
+async def _work(world: World, duration_s: float, operations: int, aged: bool) -> None:
+    await (world.start_aged() if aged else world.start())
     await world.wait_for(lambda: world.leader, "a first leader")
     clients = KeyValueClients(world, operations, duration_s)
     tenants, bankers = LeaseHolders(clients), BankClients(world)

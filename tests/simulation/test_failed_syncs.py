@@ -11,4 +11,4 @@ from tests.simulation.failed_syncs import run
 
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 160))])
 def test_nothing_acknowledged_is_lost_after_failed_syncs(tmp_path: Path, seed: int) -> None:
-    assert run(seed, tmp_path)["sectors dropped"]
+    assert run(seed, tmp_path, aged=False)["sectors dropped"]

@@ -12,4 +12,4 @@ from tests.simulation.lost_servers import run
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_the_other_server_recovers_all_writes_whenever_the_witness_covers_it(tmp_path: Path, seed: int) -> None:
-    assert run(seed, tmp_path)["lost for good"]
+    assert run(seed, tmp_path, aged=False)["lost for good"]

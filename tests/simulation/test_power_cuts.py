@@ -10,10 +10,10 @@ from tests.simulation.power_cuts import run
 
 
 def test_no_acknowledged_write_is_lost_after_consecutive_power_cuts(tmp_path: Path) -> None:
-    assert run(5, tmp_path)["pages put back"]
+    assert run(5, tmp_path, aged=False)["pages put back"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 160))
 def test_no_acknowledged_write_is_lost_after_many_power_cuts(tmp_path: Path, seed: int) -> None:
-    assert run(seed, tmp_path)["cut at the start"]
+    assert run(seed, tmp_path, aged=False)["cut at the start"]

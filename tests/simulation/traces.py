@@ -30,6 +30,7 @@ MODULES = (
     *("bootstrap", "checkpoints", "churn", "damaged_pages", "failed_syncs", "full_disks"),
     *("lost_servers", "power_cuts", "restored_disks", "shrinking", "starvation"),
 )
+_AGED_MODULES = ("failed_syncs", "lost_servers", "power_cuts", "restored_disks")
 SCENARIOS = (*WORLDS, *MODULES)
 
 
@@ -80,9 +81,10 @@ def tracing(record: Callable[[str], object]) -> Iterator[None]:
 
 def _run(options: argparse.Namespace, folder: Path) -> dict[str, int]:
     if options.scenario in MODULES:
-        return dict(import_module(f"tests.simulation.{options.scenario}").run(options.seed, folder))
+        age = {"aged": False} if options.young and options.scenario in _AGED_MODULES else {}
+        return dict(import_module(f"tests.simulation.{options.scenario}").run(options.seed, folder, **age))
     length = {"virtual_seconds": options.virtual_seconds, "operations": options.operations}
-    outcome = simulate(options.seed, folder / "run", kind=WORLDS[options.scenario], **length)
+    outcome = simulate(options.seed, folder / "run", kind=WORLDS[options.scenario], aged=not options.young, **length)
     if outcome.failure:
         raise SystemExit(outcome.failure)
     return dict(outcome.coverage)
@@ -95,6 +97,7 @@ def main() -> None:
     parser.add_argument("--virtual-seconds", type=float, default=60.0, help="length of a cluster or witness run")
     parser.add_argument("--operations", type=int, default=2000, help="client operations of a cluster or witness run")
     parser.add_argument("--gc-threshold", type=int, default=700, help="allocations between garbage collections")
+    parser.add_argument("--young", action="store_true", help="start from a new cluster with empty disks")
     options = parser.parse_args()
     gc.set_threshold(options.gc_threshold)
     with tempfile.TemporaryDirectory() as folder, tracing(print):

@@ -77,6 +77,9 @@ class WitnessWorld(World):
         await self.witness.start()
         await super().start()
 
+    async def start_aged(self, witness: SimWitness | None = None) -> None:
+        await super().start_aged(witness or self.witness)
+
     def newest_view(self) -> list[Member]:
         return [member for member in super().newest_view() if not member.is_witness]
 

@@ -14,9 +14,12 @@ from typing import Any, TypeVar
 from dqlite_py.errors import DqliteError
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
+from tests.kit.simulation.aging import start_aged
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.network import local_network
+from tests.kit.simulation.restored import RESTORED_REVISION
+from tests.kit.simulation.witness import SimWitness
 from tests.simulation.clocks import StampChecker
 from tests.simulation.consensus import RaftSafetyChecker, Violation
 from tests.simulation.coverage import Coverage
@@ -55,6 +58,7 @@ class World(SimCluster):
         self.retired: list[SimServer] = []
         self.next_number = 1
         self.active = False  # whether workloads and faults are running
+        self.keeps_read_replica = False  # whether a removed read replica is replaced
         size = self.rng.choice(self.sizes)
         # The fraction of Raft messages that are duplicated or reordered.
         self.mangled = self.rng.choice((0.0, 0.04, 0.04, 0.1, 0.3))
@@ -64,6 +68,12 @@ class World(SimCluster):
     def make_member(self, number: int) -> SimServer:
         self.next_number = max(self.next_number, number + 1)
         return SimServer(self, number)
+
+    async def start_aged(self, witness: SimWitness | None = None) -> None:
+        """Start the cluster in the aged state. The checkers observe the aging too."""
+        self.history.begin_at(RESTORED_REVISION)
+        self.keeps_read_replica = True
+        await start_aged(self, witness)
 
     def trace(self, text: str) -> None:
         # Stream and job events make up most of a trace, and do not help a reader.
@@ -192,7 +202,7 @@ class World(SimCluster):
         return f"http://n{number}:2380", f"n{number}"
 
     async def settle(self) -> None:
-        """Heal all faults, start all members, and wait until they have the same applied index."""
+        """Heal all faults, start all members, and wait until they are repaired and have the same applied index."""
         self.network.heal()
         for member in self.members:
             self.network.resume(member.name)
@@ -207,13 +217,15 @@ class World(SimCluster):
         while not self._level():
             await self.clean()
             if asyncio.get_running_loop().time() > deadline_s:
-                self.report_violation(f"not level 120 s after the last fault: {self._standing()}")
+                self.report_violation(f"not level 120 s after the last fault:{self._standing()}")
                 return
             with suppress(DqliteError):
                 await asyncio.sleep(0.1)
 
     def _level(self) -> bool:
         if self.leader is None or any(not m.answers for m in self.members):
+            return False
+        if any(hosted.damage.page_numbers for m in self.members for hosted in m.hosted):
             return False
         view = {m.id for m in self.newest_view()}
         indexes = {m.replica.applied_index for m in self.members}
@@ -223,7 +235,8 @@ class World(SimCluster):
     def _standing(self) -> str:
         rows = [
             f"{m.name}: up={m.up} applied={m.replica.applied_index} term={m.replica.term} "
-            f"leader={m.replica.leader_id} commit={m.commit_index} {m.raw.conf_state}"
+            f"leader={m.replica.leader_id} commit={m.commit_index} {m.raw.conf_state} "
+            f"disk={m.disk.used_bytes()}/{m.disk.capacity} warnings={m.warnings[-2:]}"
             for m in self.members
         ]
-        return "; ".join(rows)
+        return "\n".join(["", *rows])

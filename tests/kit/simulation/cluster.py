@@ -30,6 +30,7 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
+from dqlite_py.replica.startup import joining_manifest
 from tests.kit.simulation.dbfile import SimulatedMainFiles
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.loop import SimClock, SimWorkers
@@ -63,6 +64,7 @@ class SimReplica(Probe):
         self.number = number
         self.name = f"n{number}"
         self.disk = SimulatedDisk(random.Random(f"{cluster.seed}/disk/{number}"))
+        self.disk.capacity = cluster.disk_capacity_bytes
         self.path = f"/{self.name}"
         self.lives = 0
         self.warnings: list[str] = []
@@ -77,10 +79,17 @@ class SimReplica(Probe):
 
     def prepare(self, members: tuple[Member, ...]) -> None:
         """Initialize the disk as that of a founding member."""
-        datadir = DataDir.open(self.disk, self.path)
         catalog = Catalog(cluster_id=CLUSTER_ID, members=members)
         conf_state = ConfState(voters=tuple(m.id for m in members))
-        manifest = LogManifest(1, 1, 1, conf_state, catalogs.encode(catalog))
+        self.initialize(LogManifest(1, 1, 1, conf_state, catalogs.encode(catalog)))
+
+    def prepare_to_join(self, members: tuple[Member, ...]) -> None:
+        """Initialize the disk for a member that has been added but has never run."""
+        self.initialize(joining_manifest(CLUSTER_ID, members))
+
+    def initialize(self, manifest: LogManifest) -> None:
+        """Initialize the disk as that of a member whose log starts at ``manifest``."""
+        datadir = DataDir.open(self.disk, self.path)
         self.disk.mkdir(datadir.generation_path(1))
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
@@ -190,6 +199,8 @@ class SimReplica(Probe):
 
 class SimCluster:
     """A simulated cluster with the members ``1..size``."""
+
+    disk_capacity_bytes = 0  # of new members' disks; 0 means that they never fill up
 
     def __init__(self, seed: int, folder: Path, size: int = 3, limits: ReplicaLimits = SMALL_LIMITS) -> None:
         self.seed = seed

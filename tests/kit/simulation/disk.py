@@ -299,8 +299,9 @@ class SimulatedDisk:
         return {path: bytes(inode.current) for path, inode in sorted(self._names.items())}
 
     def copy(self, random: Random) -> SimulatedDisk:
-        """Return an independent disk with the same content, all of it durable."""
+        """Return an independent disk with the same capacity and content, all of it durable."""
         other = SimulatedDisk(random)
+        other.capacity = self.capacity
         other._directories = set(self._directories)
         other._durable_directories = set(self._directories)
         for path, content in self.files().items():
@@ -348,6 +349,8 @@ class SimulatedDisk:
         self.enter("rename", target)
         if source not in self._names:
             raise FileNotFoundError(source)
+        if self.capacity and target in self._names and target != source:
+            self._removed.append(self._names[target])
         inode = self._names[target] = self._names.pop(source)
         self._unsynced.append(("rename", source, target, inode))
 
@@ -379,6 +382,8 @@ class SimulatedDisk:
         self.enter("rmtree", path)
         if path in self._names:
             raise NotADirectoryError(path)
+        if self.capacity:
+            self._removed += [inode for name, inode in self._names.items() if name.startswith(f"{path}/")]
         _remove_below(path, self._names, self._directories)
         self._unsynced.append(("rmtree", path, path, None))
 

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.startup import joining_manifest
-from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_STORAGE, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
 
 
 class JoiningReplica(SimReplica):
@@ -18,13 +14,7 @@ class JoiningReplica(SimReplica):
     def __init__(self, cluster: SimCluster, record: Member, members: tuple[Member, ...]) -> None:
         super().__init__(cluster, len(cluster.members) + 1)
         self.number = record.id
-        datadir = DataDir.open(self.disk, self.path)
-        manifest = joining_manifest(CLUSTER_ID, members)
-        self.disk.mkdir(datadir.generation_path(1))
-        manifests.store(self.disk, self.path, manifest)
-        RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
-        datadir.close()
+        self.prepare_to_join(members)
 
 
 def peer_url(ordinal: int) -> str:
