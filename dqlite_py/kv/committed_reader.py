@@ -56,7 +56,7 @@ class CommittedReader:
 
         Set ``gated`` if ``query`` reads any table other than the key history. The other tables keep
         no old versions, so uncommitted writes cannot be filtered out of them. The flag makes the
-        read wait until the database contains no uncommitted writes.
+        query run on the committed state of all tables.
 
         Raises RequestTimeout if the member cannot provide a consistent state.
         """

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from dqlite_py import errors
-from dqlite_py.auth.refusals import AuthRefusal
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, permissions
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
@@ -92,17 +91,11 @@ class LeaseStore:
             return
         state.require_user(caller)
 
-        def check(session: SqlConnection) -> AuthRefusal | None:
-            try:
-                permissions.authorize_write_of_lease_keys(state, caller, leases.iterate_keys_of_lease(session, lease))
-            except AuthRefusal as refusal:
-                return refusal  # raised only once the keys are known to be committed
-            return None
+        def check(session: SqlConnection) -> None:
+            permissions.authorize_write_of_lease_keys(state, caller, leases.iterate_keys_of_lease(session, lease))
 
         with bypass_backpressure():
-            refusal = await self._replica.read_committed(check)
-        if refusal is not None:
-            raise refusal
+            await self._replica.read_committed(check)
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read ``keys``, the keys attached to a lease."""

@@ -399,7 +399,7 @@ class ReplicaPort(Protocol):
         """
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query`` on the primary (etcd) database; return its result once all data that it saw is committed.
+        """Run ``query`` on the committed state of the primary (etcd) database, without waiting for a write.
 
         The query runs on a reader thread and may be retried, so it must have no side effects.
         """

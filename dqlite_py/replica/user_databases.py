@@ -45,7 +45,7 @@ from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.routing import LeaderRouter
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, SnapshotMemory
-from dqlite_py.sqlite.readers import ReadCancellation, StreamedRead
+from dqlite_py.sqlite.readers import ReadCancellation, current_cancellation
 from dqlite_py.vfs.file_header import empty_database_image
 
 T = TypeVar("T")
@@ -56,13 +56,11 @@ _CREATE_WITH_FOREIGN_KEYS_CALL: Final = "database.create.foreign_keys"
 _DROP_UNWRITTEN_CALL: Final = "database.drop.unwritten"
 
 
-class StreamingQuery(StreamedRead):
+class StreamingQuery:
     """A query that may send rows to its client before it has finished.
 
-    Rows may be sent once everything in the query's read snapshot is committed (invariant "respond
-    after commit"). After that the query cannot be restarted, so it is interrupted only when the
-    in-memory WALs reach their size limit. For the same reason, it does not start sending while the
-    WALs are at that limit.
+    Once it has sent rows, the query cannot be restarted, so it is interrupted only by a rollback, or
+    when the in-memory WALs reach their size limit. It does not start sending in either situation.
     """
 
     def __init__(
@@ -79,22 +77,10 @@ class StreamingQuery(StreamedRead):
         self.notify = notify
         self._has_wal_capacity = has_wal_capacity
         self.has_sent_rows = self.has_ended = False
-        self.last_write_index = 0  # the newest entry that the query certainly saw
+        self.last_write_index = hosted.last_write_index  # the newest entry that the query certainly saw
         self._hosted = hosted
         self._query = query
         self._stop: ReadCancellation | None = None
-        self._batch_number = self._rollbacks = 0
-
-    def on_start(self, stop: ReadCancellation | None) -> None:
-        """(on a reader thread) Record the database's state before each attempt to run the query.
-
-        The state is the log index of the newest visible write, and the number of rollbacks so far.
-        If that number changes later, the query may have seen data that was rolled back. See
-        ``StreamedRead``.
-        """
-        if not self.has_sent_rows:
-            self._stop, self._rollbacks = stop, self._hosted.rollback_count
-            self.last_write_index = self._hosted.visible_write_index  # the snapshot includes this
 
     def __call__(self, session: SqlConnection) -> None:
         """(on a reader thread) Run the query.
@@ -107,7 +93,7 @@ class StreamingQuery(StreamedRead):
                 raise ReadOvertaken
             # Only later writes were rolled back, so the rows remain valid.
             return  # pragma: no cover
-        self._batch_number = self._hosted.batch_number  # the snapshot has no later batch
+        self._stop = current_cancellation()
         self.has_ended = False  # an earlier attempt may have ended before a rollback
         self._query(session, self)
         self.has_ended = True
@@ -126,16 +112,10 @@ class StreamingQuery(StreamedRead):
     def try_start_sending(self) -> bool:
         """(on a reader thread) Return whether the query may start sending rows to its client.
 
-        It may if all data that it can see is committed, and the in-memory WALs are not full. Once
-        this has returned True, the query is never restarted.
+        Once this has returned True, the query is never restarted.
         """
         if not self.has_sent_rows:
-            # The order of these reads matters. A rollback is flagged before its batches count as
-            # finished, and it cannot complete while this query runs.
-            hosted = self._hosted
-            finished = self._batch_number <= hosted.finished_batch_number
-            rolled_back = hosted.is_rolling_back or hosted.rollback_count != self._rollbacks
-            self.has_sent_rows = finished and not rolled_back and self._has_wal_capacity()
+            self.has_sent_rows = not self._hosted.is_rolling_back and self._has_wal_capacity()
             if self.has_sent_rows and self._stop is not None:
                 self._stop.is_protected = True
         return self.has_sent_rows
@@ -351,7 +331,7 @@ class UserDatabases:
         return pipeline
 
     async def read(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
-        """Run ``query`` in a local read transaction, and wait until all data that it saw is committed.
+        """Run ``query`` on this member's committed state of a database, without waiting for a writer.
 
         Returns a pair: the result, and the log index of the newest write that the query certainly
         saw. The query may have seen later writes too, and may run more than once. Raises
@@ -362,17 +342,20 @@ class UserDatabases:
             hosted = self._find(name)
             try:
                 with self._env.tasks.stop_on_fatal():
-                    return await hosted.read_committed_with_index(query)
+                    newest = hosted.last_write_index
+                    return await hosted.read_committed(query), newest
             except ReadInterrupted:  # the database was dropped, or a snapshot is replacing it
                 await asyncio.sleep(_RETRY_S)
 
-    async def stream(self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]) -> int:
+    async def stream(
+        self, name: str, query: Callable[[SqlConnection, StreamingQuery], None], *, has_own_snapshot: bool = False
+    ) -> int:
         """Run a local read query that sends rows to its client while it is still running.
 
-        Rows may be sent only once all data that the query can see is committed. ``query`` checks
-        this through the ``StreamingQuery`` that it receives. Returns the log index of the newest
-        write that the query certainly saw. Raises DatabaseNotFound, or ReadOvertaken if the query
-        is interrupted after it has sent rows.
+        The query sees the committed state, and its ``StreamingQuery`` reports when it may send rows. With
+        ``has_own_snapshot``, it may use its connection only for ``ReadSnapshot.run``. Returns the log index
+        of the newest write that the query certainly saw. Raises DatabaseNotFound, or ReadOvertaken if the
+        query is interrupted after it has sent rows.
         """
         while True:
             await self._databases.primary_open.wait()
@@ -382,7 +365,8 @@ class UserDatabases:
             )
             try:
                 with self._env.tasks.stop_on_fatal():
-                    return (await hosted.read_committed_with_index(streaming))[1]
+                    await (hosted.read if has_own_snapshot else hosted.read_committed)(streaming)
+                    return streaming.last_write_index
             except ReadInterrupted:
                 if streaming.has_sent_rows:  # pragma: no cover - concurrent rollback
                     raise ReadOvertaken from None
@@ -391,7 +375,7 @@ class UserDatabases:
     async def open_read_snapshot(self, name: str, owner: Hashable, memory: SnapshotMemory) -> tuple[ReadSnapshot, int]:
         """Return a snapshot of a database's committed state, and the log index of its newest write.
 
-        The caller runs the snapshot's queries within ``read`` or ``stream``, and must close it. See
+        The caller runs the snapshot's queries within ``stream``, and must close it. See
         ``Database.open_read_snapshot``. Raises DatabaseNotFound or RequestTimeout.
         """
         await self._databases.primary_open.wait()
@@ -427,9 +411,9 @@ class UserDatabases:
             raise
 
     def last_write_index(self, name: str) -> int:
-        """Return the log index of a database's newest visible write; -1 if the database does not exist."""
+        """Return the log index of a database's newest committed write; -1 if the database does not exist."""
         hosted = self._databases.find_by_name(name)
-        return -1 if hosted is None else hosted.visible_write_index
+        return -1 if hosted is None else hosted.last_write_index
 
     def state_machine(self, name: str) -> StateMachine:
         """Return the state machine of a database. Raises DatabaseNotFound."""

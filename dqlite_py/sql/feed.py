@@ -240,7 +240,7 @@ class FeedReader:
             return ends, *self._events(place, change_log.read_chunks_after(session, place.number, MAX_READ_BYTES))
 
         try:
-            # A read may wait for a reader thread, the disk, or the commit of writes that it saw.
+            # A read may wait for a reader thread or for the disk.
             # The client gets no heartbeat meanwhile, so it must be sent to another member.
             async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
                 (ends, events, reached), _ = await databases.read(self._database, query)

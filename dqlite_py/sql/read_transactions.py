@@ -131,7 +131,7 @@ class ReadTransaction:
                 snapshot.run(session, partial(_run_with_callbacks, calling, stream), is_single_use=True)
 
         stream.version = self._version
-        await stream.start(self._databases.stream(self._database, run))
+        await stream.start(self._databases.stream(self._database, run, has_own_snapshot=True))
         stream.version = self._version  # ``start`` has set the database's current version
 
     async def _take_snapshot(self, request: pb.QueryRequest, caller: Caller | None) -> ReadSnapshot:

@@ -222,7 +222,7 @@ class ResultStream:
                 # The rows fit in memory, so the client has no backlog.
                 self._flush_chunk(now_s)
         elif self._produced_bytes and self._flow is not None and not self._flow.has_sent_rows:
-            self._notify_consumer()  # the rows had to wait for the query's snapshot to be committed
+            self._notify_consumer()  # the rows had to wait for space in the WALs
         return self._cpu_deadline.is_expired()
 
     def _flush_chunk(self, now_s: float) -> None:

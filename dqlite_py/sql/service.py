@@ -454,13 +454,15 @@ class SqlService:
         caller = unpack_caller(caller)
         require_read_permission(await self._auth_cache.committed_state(), caller, request.database)
         with self.admission.admit(caller, request.database, len(data)) as tenant:
+            with suppress(errors.NotLeader):
+                return await self._read_as_leader(request, tenant)
+            # An empty write makes this leader rebuild version-dependent indexes, if it has not yet.
+            await self._replica.databases.submit(request.database, SqlCommand(pb.ExecuteRequest()), 0)
             return await self._read_as_leader(request, tenant)
 
     async def _read_as_leader(self, request: pb.QueryRequest, tenant: Tenant) -> bytes:
         databases = self._replica.databases
         cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.query_cpu_s, tenant=tenant.name)
-        # An empty write makes this leader rebuild version-dependent indexes, if it has not yet.
-        await databases.submit(request.database, SqlCommand(pb.ExecuteRequest()), 0)
         await self.freshness.wait_linearizable()
         version = self._version(request.database)
 
@@ -474,7 +476,7 @@ class SqlService:
         except StatementError as error:
             response, newest = _failed_query_response(request, error), 0
         if response is None:
-            raise errors.NotLeader  # a leader with another SQLite version has taken over
+            raise errors.NotLeader  # a leader with another SQLite version has built the indexes
         response.version = version_at(newest)
         encoded: bytes = response.SerializeToString()
         return encoded

@@ -177,6 +177,7 @@ class Database:
         self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
         self._staged_frames = self.staged_batches = 0  # of an unfinished multi-part commit
         self._reader_count = 0
+        self._may_speculate = False  # the latest write is a local transaction, not an injected commit
         # The state that the latest commit was applied to.
         self._last_commit_start = WalPosition(0, 0, 0)
         # For each page with a delta since the last checkpoint: the position its latest delta is
@@ -571,6 +572,7 @@ class Database:
     def _inject(self, batch: FrameBatch, *, is_last: bool) -> int:
         if self.has_uncommitted_frames:
             raise InvariantBroken(detail="replicated pages arrived while the WAL has uncommitted frames")
+        self._may_speculate = False
         if self._wal.checkpointed_frames:
             self.restart_wal(limit_pause=True)
         self._prune_superseded()
@@ -665,7 +667,7 @@ class Database:
         self._prune_superseded()
         if self._wal.dropped_frames + self._index.max_frame != position.max_frame:
             raise InvariantBroken(detail="the WAL changed outside a batch")
-        opened.runner.budget = self.budget
+        opened.runner.budget, self._may_speculate = self.budget, True
         if self._refuse is not None:
             DETACH_ON_ABANDONMENT.set(self._detach_writer)
         return opened.runner, position
@@ -680,7 +682,7 @@ class Database:
         end = self._committed  # read before the pins, so that a later pin cannot be older
         start = WalPosition(self._wal.generation, 0, 0)
         pinned = max(self._pins.latest_pinned() or start, start)  # an older generation has no frames
-        if end.generation == pinned.generation == self._wal.generation:
+        if end.generation == pinned.generation == self._wal.generation and not self._snapshots.of_running_reads:
             prune_superseded_pages(self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end))
 
     def _frame_offset(self, position: WalPosition) -> int:
@@ -936,6 +938,20 @@ class Database:
             partial(self._require_connections().readers.read, query, first_step, stop)
         )
 
+    def read_committed(self, query: Callable[[apsw.Connection], T], stop: ReadCancellation | None = None) -> T:
+        """Run ``query`` like ``read``, but on a state that Raft has committed. It never waits for a write.
+
+        The state includes every commit that was injected or passed to ``set_committed`` before the call.
+        """
+
+        def run(session: apsw.Connection) -> T:
+            # SQLite's snapshot is fixed by now, and ends at or before the current end of the WAL.
+            if self._may_speculate and self._end() > self._committed:
+                return self._snapshots.run_committed(session, lambda: self._committed, query)
+            return query(session)
+
+        return self.read(run, stop=stop)
+
     def run_single_statement_read(self, query: Callable[[apsw.Connection], T]) -> T:
         """Run a single-statement ``query`` on a pooled read connection, without BEGIN and ROLLBACK.
 
@@ -1037,6 +1053,8 @@ class Database:
             end = end or (_hold := self.pin_committed()).position
             if end > self._committed:
                 raise InvariantBroken(detail=f"cannot checkpoint up to {end}: the commit position is {self._committed}")
+            if self._snapshots.has_running_read_before(end):
+                return CheckpointResult(False, end.max_frame)
             # All frames of an older generation are already in the file.
             frames = self._frame_offset(end) if end.generation == wal.generation else 0
             target = self._index, self._file, frames, end.page_count

@@ -11,6 +11,9 @@ first of three places that has it:
 Its queries run on a second connection, to which ``_SnapshotVFS`` presents those pages as a database
 file without a WAL. Each query runs inside an ordinary read, whose lock keeps the WAL frames in
 place, and which is scheduled and interrupted like any other.
+
+An ordinary read that would see uncommitted writes also runs on a snapshot (``run_committed``). That
+snapshot ends with the query. It saves no pages, and holds checkpoints back as the read itself does.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from dqlite_py.vfs.wal import VirtualWal, VirtualWalVFS
 
 T = TypeVar("T")
 _SECTOR_BYTES: Final = 512
+_MAX_KEPT_INDEX_PAGES: Final = 8192  # about 0.5 MiB for each connection
 
 
 class SnapshotMemory(Protocol):
@@ -225,16 +229,44 @@ class ReadSnapshots:
         self._open: dict[ReadSnapshot, None] = {}  # oldest first
         # At most one connection for each pooled reader and for the writer (None), opened when first needed.
         self._connections: dict[apsw.Connection | None, tuple[apsw.Connection, _SnapshotVFS]] = {}
-        self._writer_pages: _PageReader | None = None  # of the writer thread's latest query
+        # The frame index of each connection's latest query, which its next query extends.
+        self._latest_pages: dict[apsw.Connection | None, _PageReader] = {}
+        self.of_running_reads: dict[apsw.Connection | None, ReadSnapshot] = {}  # see ``run_committed``
         self.enforces_foreign_keys = False  # the default of new connections
 
     def open(self, pin: WalPin, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
         """Return a snapshot at the pinned position. No checkpoint beyond it may have begun."""
-        if pin.position != self._latest[0]:  # otherwise the connections' cached pages stay valid
-            self._latest = pin.position, next(self._serials)
-        snapshot = ReadSnapshot(self, pin, self._latest[1], owner, memory)
+        snapshot = self._new_snapshot(pin, owner, memory)
         self._open[snapshot] = None
         return snapshot
+
+    def _new_snapshot(self, pin: WalPin, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
+        position, serial = self._latest
+        if pin.position != position:  # otherwise the connections' cached pages stay valid
+            serial = next(self._serials)
+            self._latest = pin.position, serial
+        return ReadSnapshot(self, pin, serial, owner, memory)
+
+    def run_committed(
+        self, session: apsw.Connection, committed: Callable[[], WalPosition], query: Callable[[apsw.Connection], T]
+    ) -> T:
+        """(on a reader thread) Run ``query`` at the ``committed`` position, inside the read on ``session``.
+
+        Meanwhile the snapshot is in ``of_running_reads``. Code that frees or overwrites pages must
+        first choose its committed position, and then check that dictionary.
+        """
+        try:
+            while True:
+                snapshot = self._new_snapshot(WalPin(committed()), None, NO_SNAPSHOT_MEMORY)
+                self.of_running_reads[session] = snapshot
+                if snapshot.position == committed():  # otherwise a checkpoint may have missed it
+                    return self.run(snapshot, session, query, is_single_use=False)
+        finally:
+            self.of_running_reads.pop(session, None)
+
+    def has_running_read_before(self, end: WalPosition) -> bool:
+        """Return whether a query of ``run_committed`` reads a state older than ``end``. Thread-safe."""
+        return any(snapshot.position < end for snapshot in self.of_running_reads.copy().values())
 
     def forget(self, snapshot: ReadSnapshot) -> None:
         """Stop saving pages for a closed snapshot."""
@@ -250,7 +282,7 @@ class ReadSnapshots:
         """Implement ``ReadSnapshot.run``."""
         if snapshot.is_closed or session.open_vfs != self._vfs.vfs_name:
             raise SnapshotLost
-        pages = _PageReader(snapshot, self._wal, self._read_file_page)
+        pages = self._page_reader(snapshot, session)
         if session not in self._connections:
             self._connections[session] = self._connect(session, pages)
         try:
@@ -265,12 +297,17 @@ class ReadSnapshots:
         """Implement ``ReadSnapshot.run_in_write_transaction``."""
         if snapshot.is_closed:
             raise SnapshotLost
-        previous, self._writer_pages = self._writer_pages, None
-        pages = self._writer_pages = _PageReader(snapshot, self._wal, self._read_file_page, previous)
+        pages = self._page_reader(snapshot, None)
         pages.pages_left = max_pages
         if None not in self._connections:  # all writer connections share it
             self._connections[None] = self._connect(session, pages)
         return self._run(None, pages, query)
+
+    def _page_reader(self, snapshot: ReadSnapshot, key: apsw.Connection | None) -> _PageReader:
+        pages = _PageReader(snapshot, self._wal, self._read_file_page, self._latest_pages.pop(key, None))
+        if key is None or len(pages.frames) <= _MAX_KEPT_INDEX_PAGES:
+            self._latest_pages[key] = pages
+        return pages
 
     def _run(self, key: apsw.Connection | None, pages: _PageReader, query: Callable[[apsw.Connection], T]) -> T:
         connection, vfs = self._connections[key]
@@ -286,10 +323,14 @@ class ReadSnapshots:
     def detach(self, session: apsw.Connection | None, stuck: apsw.Connection) -> None:
         """Give up the snapshot connection of a reader, or of the writer (None), whose thread was abandoned.
 
-        If it is ``stuck``, the connection of the abandoned statement, then that thread closes it.
+        If it is ``stuck``, the connection of the abandoned statement, then that thread closes it. The same
+        holds in ``run_committed``, where the statement may reach it through a virtual table.
         """
+        self._latest_pages.pop(session, None)
+        if (running := self.of_running_reads.pop(session, None)) is not None:
+            running.close()
         if session in self._connections:
-            if self._connections[session][0] is stuck:
+            if running is not None or self._connections[session][0] is stuck:
                 del self._connections[session]
             else:
                 self._disconnect(session)
@@ -319,7 +360,7 @@ class ReadSnapshots:
 
     def close_connections(self) -> None:
         """Close the snapshot connections; the snapshots stay valid. No read may be running."""
-        self._writer_pages = None
+        self._latest_pages.clear()
         while self._connections:
             self._disconnect(next(iter(self._connections)))
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import apsw
 
@@ -82,20 +82,6 @@ def cancel_with_current_read(session: object) -> None:
     """
     assert isinstance(session, apsw.Connection)
     session.set_progress_handler(current_cancellation().should_stop, PROGRESS_CHECK_STEPS, id=ReadCancellation)
-
-
-class StreamedRead:
-    """A read whose rows are sent to the client while it is still running."""
-
-    def on_start(self, stop: ReadCancellation | None) -> None:
-        """Prepare for the read on the reader thread, before its transaction takes a snapshot.
-
-        The server interrupts reads that run too long. An implementation may set
-        ``stop.is_protected`` to give this read more time.
-        """
-
-    def __call__(self, session: apsw.Connection) -> Any:
-        """Run the query on the reader thread."""
 
 
 class AbandonedReads(Protocol):
@@ -182,8 +168,6 @@ class ReaderPool:
             reader.stop = stop
             if stop is not None:
                 DETACH_ON_ABANDONMENT.set(partial(self._replace, reader))
-            if isinstance(query, StreamedRead):
-                query.on_start(stop)
             reader.deadline_s = reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
             return self._run(reader.connection, query, first_step)
         finally:

@@ -15,7 +15,6 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
@@ -27,7 +26,6 @@ from dqlite_py.errors import (
     ReadersBusy,
     ReadInterrupted,
     RequestTimeout,
-    SnapshotLost,
     TooManyRequests,
 )
 from dqlite_py.journal.base_index import BaseIndex
@@ -44,13 +42,13 @@ from dqlite_py.replica.storage.partial_transactions import PartialTransactionFil
 from dqlite_py.replica.storage.read_scheduler import ReadAttempts, ReadScheduler
 from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
-from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")
 INFINITE_INDEX = 1 << 62  # higher than any log index
 _ROLLBACK_RETRY_S = 0.002
+_OPENING_POLL_S = 0.05
 _FREE_WAL_TRIES = 250
 _FREE_WAL_S = 0.05
 _SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete
@@ -67,10 +65,6 @@ class WriteRequest:
     promise: Promise[Any]
     deadline_s: float
     busy_deadline_s: float = math.inf  # applies only while another writer has the database
-
-
-class _LongBatchBegan(Exception):
-    """A read may have seen a large deletion that is not committed yet, and must not wait for it."""
 
 
 def _no_op() -> None:
@@ -144,8 +138,7 @@ class HostedDatabase:
         self.last_metadata = self.base_metadata = base.entry_metadata
         # The value in the base file; used by the checkpoint thread.
         self.durable_base_index = base.index
-        # The newest write that local readers can see, committed or not. It is updated after the
-        # pages become visible.
+        # The newest write that the writer can see and that has a log entry, committed or not.
         self.visible_write_index = base.last_write_index
         # The last write that the database file contains.
         self.base_write_index = base.last_write_index
@@ -170,11 +163,10 @@ class HostedDatabase:
         self._tenants_suspended: asyncio.TimerHandle | None = None
         # One slot for each read on a caller's thread. The primary database allows no such reads.
         self._caller_thread_slots = [] if machine.has_derived_state else list(range(limits.max_caller_thread_readers))
-        # Each batch gets a number before it executes. ``read_committed`` waits until the newest
-        # batch that it may have seen has finished.
+        # Each batch gets a number before it executes. The fast paths of reads apply only while all
+        # batches have finished.
         self.batch_number = self.finished_batch_number = self.rollback_count = 0
         self.long_batch_number = 0  # of the last batch that may delete any number of etcd's keys
-        self._batch_waiters: list[tuple[int, asyncio.Future[bool]]] = []
         self._rollback: asyncio.Future[None] | None = None
         self.is_rolling_back = False  # a rollback has been requested and has not finished
 
@@ -364,7 +356,12 @@ class HostedDatabase:
                 self._opening = self.writer.run(self.db.ensure_connections)
                 # Retrieve the error, as the caller may be cancelled. The next caller gets it again.
                 self._opening.add_done_callback(lambda done: done.cancelled() or done.exception())
-            await asyncio.shield(self._opening)
+            opening = self._opening
+            # The job may be queued behind a slow write, which opens the connections itself.
+            while self.db.is_dormant and not opening.done():
+                await asyncio.wait([opening], timeout=_OPENING_POLL_S)
+            if opening.done():
+                opening.result()
 
     async def close_idle_connections(self) -> None:
         """Close the SQLite connections if the database has been idle since the previous call.
@@ -419,12 +416,8 @@ class HostedDatabase:
             break
         self.rollback_count += 1
         self.finished_batch_number = self.batch_number
-        waiters, self._batch_waiters = self._batch_waiters, []
         self._rollback, self.is_rolling_back = None, False
         rolling.set_result(None)
-        for _, waiter in waiters:
-            if not waiter.done():  # pragma: no branch - shutdown race
-                waiter.set_result(False)
 
     async def wait_for_repair_then_raise(self, error: CorruptFile, within_s: float = 0.0) -> None:
         """Wait until the damaged database file is repaired, then raise an error.
@@ -450,108 +443,47 @@ class HostedDatabase:
         self._repair_ended.set()
 
     # --- reading ----------------------------------------------------------------------------
-    @property
-    def has_waiting_readers(self) -> bool:
-        """Whether a reader waits for the commit of a write that it may have seen."""
-        return bool(self._batch_waiters)
-
     def mark_batches_finished_up_to(self, number: int) -> None:
-        """Record that all write batches up to sequence ``number`` have committed or changed nothing.
-
-        This wakes the readers that were waiting because they may have seen those batches.
-        """
-        if number <= self.finished_batch_number:
-            return
-        self.finished_batch_number = number
-        if self._batch_waiters:
-            keep = []
-            for wanted, waiter in self._batch_waiters:
-                if wanted > number:
-                    keep.append((wanted, waiter))
-                elif not waiter.done():
-                    waiter.set_result(True)
-            self._batch_waiters = keep
-
-    async def read(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query`` in a read transaction on a reader thread; retry it if it is interrupted.
-
-        Raises ReadInterrupted if the database is closed, or ReadOvertaken after too many
-        interruptions.
-        """
-        attempts = ReadAttempts()
-
-        def job(stop: ReadCancellation) -> T:
-            attempts.begin(stop)
-            return self.db.read(query, stop=stop)
-
-        while True:
-            await self.wait_for_rollback()
-            if not self.is_sql_open:  # pragma: no cover - concurrent file swap
-                raise ReadInterrupted
-            try:
-                await self.open_connections()
-                return await self._run_read(job)
-            except CorruptFile as error:
-                await self.wait_for_repair_then_raise(error)  # pragma: no cover - rare corruption
-            except ReadInterrupted:  # pragma: no cover - rare race
-                attempts.record_interruption()
-                await asyncio.sleep(_ROLLBACK_RETRY_S)
-
-    async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query``, and return its result once every write that it may have seen is committed.
-
-        See invariant "respond after commit". Logins and lease renewals must not wait for a large
-        deletion of keys, so during one the server's own queries read the committed state instead.
-        """
-        while True:
-            with suppress(SnapshotLost, _LongBatchBegan):
-                if CURRENT_TENANT.get() is not None:
-                    return (await self.read_committed_with_index(query))[0]
-                if not self.has_long_batch:
-                    return (await self.read_committed_with_index(query, waits_for_long_batch=False))[0]
-                with closing(self.db.open_read_snapshot(self, NO_SNAPSHOT_MEMORY)) as snapshot:
-                    return await self.read(partial(snapshot.run, query=query))
+        """Record that all write batches up to sequence ``number`` have committed or changed nothing."""
+        self.finished_batch_number = max(self.finished_batch_number, number)
 
     @property
     def has_long_batch(self) -> bool:
         """Whether a batch that may delete any number of etcd's keys is executing or uncommitted."""
         return self.long_batch_number > self.finished_batch_number
 
-    async def read_committed_with_index(
-        self, query: Callable[[SqlConnection], T], *, waits_for_long_batch: bool = True
-    ) -> tuple[T, int]:
-        """Run ``query``, and wait until every write that it may have seen is committed.
+    async def read(self, query: Callable[[SqlConnection], T]) -> T:
+        """Run ``query`` in a read transaction on a reader thread; retry it if it is interrupted.
 
-        Returns a pair: the result, and the log index of the newest write that the query certainly
-        saw.
+        The query may see uncommitted writes. Raises ReadInterrupted if the database is closed, or
+        ReadOvertaken after too many interruptions.
         """
+        return await self._read_with_retries(lambda stop: self.db.read(query, stop=stop))
+
+    async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
+        """Run ``query`` like ``read``, but on the committed state (invariant "respond after commit")."""
+        return await self._read_with_retries(partial(self.db.read_committed, query))
+
+    async def _read_with_retries(self, read: Callable[[ReadCancellation], T]) -> T:
         attempts = ReadAttempts()
+
+        def job(stop: ReadCancellation) -> T:
+            attempts.begin(stop)
+            return read(stop)
+
         while True:
-            await self.wait_for_rollback()
             if not self.is_sql_open:
                 raise ReadInterrupted
-            rollbacks = self.rollback_count
-            seen: list[int] = []
-            newest: list[int] = []
-
-            def job(stop: ReadCancellation, seen: list[int] = seen, newest: list[int] = newest) -> T:
-                attempts.begin(stop)
-                newest.append(self.visible_write_index)  # the snapshot includes this
-                return self.db.read(query, lambda: seen.append(self.batch_number), stop)
-
             try:
                 await self.open_connections()
-                result = await self._run_read(job)
+                return await self._run_read(job)
             except CorruptFile as error:
                 await self.wait_for_repair_then_raise(error)
             except ReadInterrupted:
                 attempts.record_interruption()
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
-                continue
-            if not waits_for_long_batch and self.has_long_batch:
-                raise _LongBatchBegan
-            if rollbacks == self.rollback_count and await self._wait_for_batch(seen[-1]):
-                return result, newest[-1]
+                # Not before the first attempt, because a rollback may be queued behind a slow write.
+                await self.wait_for_rollback()
 
     def _run_read(self, job: Callable[[ReadCancellation], T]) -> Awaitable[T]:
         if CURRENT_TENANT.get() is None:
@@ -602,13 +534,6 @@ class HostedDatabase:
     def _resume_tenant_reads(self) -> None:
         self._tenants_suspended = None
 
-    async def _wait_for_batch(self, number: int) -> bool:
-        if number <= self.finished_batch_number and self._rollback is None:
-            return True
-        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._batch_waiters.append((number, waiter))
-        return await waiter
-
     def read_on_caller_thread(self, query: Callable[[SqlConnection], T | None]) -> T | None:
         """(on any thread) Run a one-statement query on the calling thread, as a fast path.
 
@@ -646,7 +571,7 @@ class HostedDatabase:
         if not settled or not self.is_sql_open or self.db.is_dormant:
             return None
         self._recently_used = True
-        newest = self.visible_write_index  # the snapshot includes this
+        newest = self.last_write_index  # the snapshot includes this
         try:
             return self.db.read_inline(query, is_one_statement=True), newest
         except ReadInterrupted:

@@ -565,9 +565,8 @@ class WritePipeline:
         group.add(commit)
         # Other entries may get that index first. The charge then ends a few milliseconds early.
         self._charge(self._driver.raft.last_index + 1, 0)
-        is_awaited = self._queue.waiting or self._hosted.has_waiting_readers
         if (
-            is_awaited
+            self._queue.waiting
             or group.size_bytes >= self._group_bytes
             or not self.writer_scheduler.expects_more_pipelined_commits
         ):
@@ -657,10 +656,9 @@ class WritePipeline:
         self._barrier.join(confirmed)
 
     def _count_finished(self, number: int) -> None:
-        """Mark the write batches up to sequence ``number`` as finished, and wake waiting readers.
+        """Mark the write batches up to sequence ``number`` as finished.
 
-        A reader that may have seen a batch's changes cannot return until that batch is finished. A
-        batch that is still uncommitted is not marked, nor is any later one.
+        A batch that is still uncommitted is not marked, nor is any later one.
         """
         speculation = self._hosted.speculation
         self._hosted.mark_batches_finished_up_to(speculation[0].batch_number - 1 if speculation else number)
