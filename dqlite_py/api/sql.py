@@ -256,8 +256,8 @@ class _SqlHandlers:
     async def drop(self, request: pb.DropDatabaseRequest, _call: CallContext) -> pb.DropDatabaseResponse:
         return await self._service.drop_database(request)
 
-    async def list_databases(self, _request: pb.ListDatabasesRequest, call: CallContext) -> pb.ListDatabasesResponse:
-        return await self._service.list_databases(call.caller)
+    async def list_databases(self, request: pb.ListDatabasesRequest, call: CallContext) -> pb.ListDatabasesResponse:
+        return await self._service.list_databases(call.caller, local=request.local)
 
 
 def routes_for_embedded_node(service: SqlService, audit: AuditLog) -> dict[str, Route]:

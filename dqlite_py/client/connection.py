@@ -467,7 +467,8 @@ class Connection(ConnectionProperties):
         with tempfile.TemporaryDirectory(prefix="dqlite-py-") as directory:
             path = os.path.join(directory, "copy.sqlite")
             with open(path, "wb") as file:
-                self.run(backup.download_database(self.session.servers, self.session.settings.database, file.write))
+                name, local = self.session.settings.database, self.session.consistency.is_local
+                self.run(backup.download_database(self.session.servers, name, file.write, local=local))
             backup.drop_internal_tables(path)
             yield path
 

@@ -40,7 +40,8 @@ async def drop_database(servers: FailoverClient, name: str) -> None:
     await servers.call_unary(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT)
 
 
-async def list_databases(servers: FailoverClient) -> Sequence[sql_pb2.Database]:
-    """Return the databases, ordered by name."""
-    response = await servers.call_unary(LIST_DATABASES_RPC, sql_pb2.ListDatabasesRequest(), Idempotency.IDEMPOTENT)
+async def list_databases(servers: FailoverClient, *, local: bool = False) -> Sequence[sql_pb2.Database]:
+    """Return the databases, ordered by name. A ``local`` list needs no leader, but may be stale."""
+    request = sql_pb2.ListDatabasesRequest(local=local)
+    response = await servers.call_unary(LIST_DATABASES_RPC, request, Idempotency.IDEMPOTENT)
     return response.databases  # type: ignore[no-any-return]

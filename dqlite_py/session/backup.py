@@ -17,13 +17,17 @@ from dqlite_py.sqltext import quote_identifier
 from dqlite_py.sqltext.server_objects import is_server_object
 
 
-async def download_database(servers: FailoverClient, name: str, write: Callable[[bytes], Any]) -> None:
+async def download_database(
+    servers: FailoverClient, name: str, write: Callable[[bytes], Any], *, local: bool = False
+) -> None:
     """Download a consistent copy of a database file, and pass each chunk to ``write``.
+
+    A ``local`` copy needs no leader, but may lack the latest writes.
 
     Raises OperationalError if the download is cut off or its checksum does not match. The data
     written so far must then be discarded.
     """
-    request = sql_pb2.BackupRequest(database=name)
+    request = sql_pb2.BackupRequest(database=name, local=local)
     stream, response = await servers.call_server_stream(BACKUP_RPC, request)
     digest, expected = hashlib.sha256(), b""
     while response is not None:

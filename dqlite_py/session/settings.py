@@ -46,6 +46,11 @@ class Consistency:
             raise InterfaceError(f"invalid consistency {text!r}: use linearizable, bounded(SECONDS) or local")
         return cls(sql_pb2.BOUNDED, round(float(bounded[1]) * 1000))
 
+    @property
+    def is_local(self) -> bool:
+        """Whether a read accepts any state of the connected server, and therefore needs no leader."""
+        return self.level == sql_pb2.LOCAL
+
     def __str__(self) -> str:
         if self.level == sql_pb2.BOUNDED:
             return f"bounded({self.max_staleness_ms / 1000:g})"

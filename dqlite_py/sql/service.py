@@ -510,8 +510,9 @@ class SqlService:
 
         A ``local`` copy needs no leader, but may lack the latest writes.
         """
-        if not local:
-            await self.freshness.wait_linearizable()
+        await self._wait_for_consistency(
+            pb.QueryRequest(database=name, consistency=pb.LOCAL if local else pb.LINEARIZABLE)
+        )
         state = await self._auth_cache.committed_state()
         require_read_permission(state, caller, name)
         if state.enabled and state.is_root_or_auth_disabled(caller):
@@ -548,9 +549,9 @@ class SqlService:
                 raise
         return pb.DropDatabaseResponse()
 
-    async def list_databases(self, caller: Caller | None) -> pb.ListDatabasesResponse:
-        """Return the databases that the caller may read, ordered by name."""
-        await self.freshness.wait_linearizable()
+    async def list_databases(self, caller: Caller | None, *, local: bool = False) -> pb.ListDatabasesResponse:
+        """Return the databases that the caller may read, ordered by name. A ``local`` list needs no leader."""
+        await (self._replica.wait_ready() if local else self.freshness.wait_linearizable())
         state = await self._auth_cache.committed_state()
         response = pb.ListDatabasesResponse()
         for status in self._replica.databases.list_databases():

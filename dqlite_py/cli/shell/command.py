@@ -19,9 +19,7 @@ from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.cli.shell.text_input import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error
-from dqlite_py.session import admin
 from dqlite_py.session.exceptions import LOGIN_HINT, STATUS_HINT, is_no_such_database
-from dqlite_py.session.transport import run_blocking
 from dqlite_py.system.escaping import escape_controls, printable
 
 COMPLETION_NAMES_QUERY = """
@@ -199,7 +197,7 @@ def _names(shell: SqlShell) -> list[str]:
     try:
         with shell.abort_on_connection_loss():
             if not shell.database:
-                return [one.name for one in run_blocking(admin.list_databases(shell.failover_client))]
+                return [one.name for one in shell.list_databases()]
             return [name for (name,) in shell.connection.execute(COMPLETION_NAMES_QUERY, consistency="local")]
     except (Error, click.ClickException):
         return []

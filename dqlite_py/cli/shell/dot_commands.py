@@ -112,10 +112,7 @@ def format_query_plan(connection: Connection, sql: str) -> Iterator[str]:
 
 
 def _databases(shell: SqlShell) -> None:
-    rows = [
-        (one.name, one.size_bytes, one.quota_bytes or None)
-        for one in run_blocking(admin.list_databases(shell.failover_client))
-    ]
+    rows = [(one.name, one.size_bytes, one.quota_bytes or None) for one in shell.list_databases()]
     shell.print_result(["name", "size_bytes", "quota_bytes"], iter(rows))
 
 

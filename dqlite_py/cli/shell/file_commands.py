@@ -38,8 +38,7 @@ def _progress(shell: SqlShell, length: int, label: str) -> Any:
 
 def _size_bytes(shell: SqlShell) -> int:
     """Return the size of the open database."""
-    listed = run_blocking(admin.list_databases(shell.failover_client))
-    return next((one.size_bytes for one in listed if one.name == shell.database), 0)
+    return next((one.size_bytes for one in shell.list_databases() if one.name == shell.database), 0)
 
 
 def back_up_database(shell: SqlShell, path: str) -> None:
@@ -52,7 +51,7 @@ def back_up_database(shell: SqlShell, path: str) -> None:
                 file.write(chunk)
                 bar.update(len(chunk))
 
-            run_blocking(backup.download_database(shell.failover_client, name, write))
+            run_blocking(backup.download_database(shell.failover_client, name, write, local=shell.consistency.is_local))
             file.flush()
             backup.drop_internal_tables(partial)
     except OSError as error:

@@ -20,6 +20,7 @@ from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
 from dqlite_py.cli.shell.splitter import SingleStatement, first_transaction
 from dqlite_py.client import Connection, Error, OperationalError
 from dqlite_py.client.network import open_session
+from dqlite_py.pb import sql_pb2
 from dqlite_py.session import admin
 from dqlite_py.session.exceptions import is_no_such_database
 from dqlite_py.session.failover import FailoverClient
@@ -74,7 +75,7 @@ class SqlShell:
         self.style = style
         self.interactive = interactive
         self.shows_timing = False
-        self.consistency = settings.consistency
+        self.consistency = Consistency.parse(settings.consistency)
         self._settings = settings.with_changes(create=False)
         self._targets = targets
         self._connection: Connection | None = None
@@ -128,9 +129,13 @@ class SqlShell:
         if self._servers is None:
             servers = open_session(self._settings, self._dial).servers
             with abort_if_cannot_connect(self._targets, servers.interrupt):
-                run_blocking(admin.list_databases(servers))
+                run_blocking(admin.list_databases(servers, local=self.consistency.is_local))
             self._servers = servers
         return self._servers
+
+    def list_databases(self) -> Sequence[sql_pb2.Database]:
+        """Return the cluster's databases, at the shell's consistency level."""
+        return run_blocking(admin.list_databases(self.failover_client, local=self.consistency.is_local))
 
     def create_pending_database(self) -> None:
         """Create and open the database requested with ``--create``, unless that is already done.
@@ -164,7 +169,9 @@ class SqlShell:
     def open(self, database: str, *, create: bool = False) -> None:
         """Close the open database and open ``database``. Raises the driver's errors."""
         self.create_pending_database()
-        settings = self._settings.with_changes(database=database, autocommit=True, create=create)
+        settings = self._settings.with_changes(
+            database=database, autocommit=True, create=create, consistency=str(self.consistency)
+        )
         first = Connection(open_session(settings, self._dial))
         try:
             with abort_if_cannot_connect(self._targets, first.session.servers.interrupt):
@@ -186,13 +193,15 @@ class SqlShell:
 
     def set_consistency(self, text: str) -> None:
         """Set the consistency level for subsequent reads. Raises InterfaceError."""
-        self.consistency = str(Consistency.parse(text))
+        self.consistency = Consistency.parse(text)
+        if self._connection is not None:
+            self._connection.session.consistency = self.consistency
 
     def run_statement(self, sql: str) -> None:
         """Run one statement and print its result. Raises the driver's errors."""
         began_s = time.monotonic()
         self.dry_run_before_creating_database(sql)
-        with self.connection.execute(sql, consistency=self.consistency) as cursor:
+        with self.connection.execute(sql) as cursor:
             if cursor.description is not None:
                 self.print_result([column[0] for column in cursor.description], iter(cursor))
             elif self.interactive and cursor.rowcount >= 0:
