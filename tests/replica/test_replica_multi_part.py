@@ -381,10 +381,11 @@ def test_other_requests_proceed_while_parts_replicate(tmp_path: Path) -> None:
         writing, follower = await update_begun(cluster, leader)
         putting = asyncio.create_task(put(leader, b"k"))
         assert await get(follower, b"other") is None  # linearizable, from a state between two parts
+        assert await kinds(leader) == ["old"]
         assert not writing.done()
         await putting
-        assert await kinds(leader) == ["new"]
         assert (await writing) == []
+        assert await kinds(leader) == ["new"]
         await leader.replica.databases.drop("app")
         await assert_identical(cluster)
 

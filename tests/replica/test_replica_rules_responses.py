@@ -150,11 +150,9 @@ def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path)
         await cluster.wait_for(
             lambda: len(old.replica.read_inline(leases.load_leases)) == 2, "the second lease in SQLite"
         )
-        reading = asyncio.create_task(old.replica.read_committed(leases.load_leases))
-        await asyncio.sleep(0.3)
-        assert not reading.done()  # the second lease is there, but only speculatively
+        assert [lease for lease, _ in await old.replica.read_committed(leases.load_leases)] == [1]
+        assert not granting.done()
         new = await other_leader(cluster, old)
-        assert [lease for lease, _ in await reading] == [1]
         assert isinstance(await granting, LeaderChanged)
         cluster.network.heal()
         await put(new, b"k")
@@ -164,19 +162,17 @@ def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path)
     run_scenario(tmp_path, scene)
 
 
-def test_a_committed_read_returns_once_its_data_is_committed(tmp_path: Path) -> None:
+def test_a_committed_read_sees_a_write_once_it_is_committed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         tables = LeaseStore(leader.replica, leader.machine)
         isolate(cluster, leader)
         granting = asyncio.create_task(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60)))
         await cluster.wait_for(lambda: leader.replica.read_inline(leases.load_leases), "a lease in SQLite")
-        reading = asyncio.create_task(leader.replica.read_committed(leases.load_leases))
-        await asyncio.sleep(0.1)
-        assert not reading.done()
+        assert not await leader.replica.read_committed(leases.load_leases)
         cluster.network.heal()
         await granting
-        assert [lease for lease, _ in await reading] == [2]
+        assert [lease for lease, _ in await leader.replica.read_committed(leases.load_leases)] == [2]
 
     run_scenario(tmp_path, scene)
 

@@ -41,14 +41,14 @@ def test_a_snapshot_omits_speculation_and_survives_its_rollback(tmp_path: Path) 
         version = (await execute(leader, "INSERT INTO t VALUES(1, 1)")).version
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
-        await cluster.wait_for(lambda: leader.replica.databases.last_write_index(NAME) > version // 2, "speculation")
+        await cluster.wait_for(lambda: leader.database(NAME).speculation, "speculation")
         with begin(leader) as transaction:
-            reading = asyncio.ensure_future(read(transaction, consistency=pb.LOCAL))
+            assert await read(transaction, consistency=pb.LOCAL) == ([1], version)
+            assert not lost.done()
             await cluster.wait_for(lambda: cluster.leader not in {None, leader}, "another leader")
             await execute(leader_of(cluster), "INSERT INTO t VALUES(3, 3), (4, 4)")
             cluster.network.heal()
             await asyncio.gather(lost, return_exceptions=True)
-            assert await reading == ([1], version)
             assert (await query(leader, COUNT))[0] == [3]
             assert await read(transaction) == ([1], version)
 

@@ -150,7 +150,7 @@ def test_a_short_result_comes_in_one_message(tmp_path: Path, packs_rows: bool) -
     play_sql(tmp_path, scene)
 
 
-def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None:
+def test_a_stream_omits_an_uncommitted_write_without_waiting_for_it(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
@@ -160,11 +160,8 @@ def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
         await cluster.wait_for(lambda: bool(hosted.speculation), "the row is here")
-        querying = asyncio.ensure_future(leader.sql.query(LOCAL, None))
-        await asyncio.sleep(0.05)
+        responses = await collect_responses(await leader.sql.query(LOCAL, None))
         assert hosted.speculation
-        assert not querying.done()
-        responses = await collect_responses(await querying)  # after the member has rolled the row back
         assert {count for _, count in rows_of(responses)} == {1}
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)
@@ -200,7 +197,7 @@ def test_a_stream_that_is_interrupted_after_sending_rows_ends_with_an_error(
     play_sql(tmp_path, scene)
 
 
-def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
+def test_a_stream_beside_an_uncommitted_write_can_be_interrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -211,11 +208,11 @@ def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
         await cluster.wait_for(lambda: bool(hosted.speculation), "the row is here")
-        before, checks = hosted.rollback_count, 0
+        checks = 0
 
         def interrupt() -> None:
             nonlocal checks
-            checks += hosted.rollback_count > before and hosted.db.active_reads
+            checks += hosted.db.active_reads
             if checks == 5:
                 hosted.db.interrupt_readers()
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.errors import SnapshotLost
+from dqlite_py.errors import ReadersBusy, ReadInterrupted, SnapshotLost
 from dqlite_py.loop.tenants import FairQuota, Tenant
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sqlite.database import Database
@@ -86,10 +87,62 @@ def test_a_snapshot_never_changes(tmp_path: Path, seed: int, monkeypatch: pytest
                 snapshots.append((database, take(database), expected))
             for database, snapshot, expected in random.sample(snapshots, min(2, len(snapshots))):
                 assert read(database, snapshot) == expected
+            assert leader.read_committed(contents) == follower.read(contents)
             if speculates:
                 leader.rollback_to_committed()
             if len(snapshots) > 5:
                 snapshots.pop(random.randrange(len(snapshots)))[1].close()
+
+
+def test_a_committed_read_keeps_its_state_when_later_writes_commit(filled: Database) -> None:
+    expected, pending = filled.read(contents), execute(filled, REWRITE)
+
+    def query(session: apsw.Connection) -> Any:
+        filled.set_committed(pending.position)
+        filled.checkpoint()
+        return contents(session)
+
+    assert filled.read_committed(query) == expected
+    assert filled.checkpoint().complete
+    assert filled.read_committed(contents) == filled.read(contents) != expected
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
+def test_committed_reads_on_threads_see_one_current_and_committed_state(
+    filled: Database, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dqlite_py.sqlite.database.MIN_FRAMES_TO_PRUNE", 1)
+    random, ended = Random(seed), threading.Event()
+    rewrite = "UPDATE t SET b = format('%-3000d', ?)"
+    replicate(filled, [], statement(rewrite, (0,)))
+    acknowledged = committing = 0
+
+    def read_until_ended() -> None:
+        while not ended.wait(0.0005):
+            with suppress(ReadInterrupted):
+                oldest = acknowledged
+                ((seen,),) = filled.read_committed(lambda one: one.execute("SELECT DISTINCT b + 0 FROM t").fetchall())
+                assert oldest <= seen <= committing
+
+    with ThreadPoolExecutor() as pool:
+        readers = [pool.submit(read_until_ended) for _ in range(2)]
+        try:
+            for number in range(1, 60):
+                position = execute(filled, statement(rewrite, (number,))).position
+                if random.random() < 0.3:
+                    execute(filled, statement(rewrite, (-1,)))
+                committing = number
+                filled.set_committed(position)
+                acknowledged = number
+                if random.random() < 0.5:
+                    filled.checkpoint()
+                while filled.has_uncommitted_frames:
+                    with suppress(ReadersBusy):
+                        filled.rollback_to_committed()
+        finally:
+            ended.set()
+        for reader in readers:
+            reader.result()
 
 
 def test_a_checkpoint_during_a_query_does_not_change_its_result(filled: Database) -> None:
