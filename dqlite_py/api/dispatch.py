@@ -19,6 +19,7 @@ from dqlite_py.config import ObservabilityConfig
 from dqlite_py.errors import MalformedJson, ServerStopped
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import BodyReadError
+from dqlite_py.loop.deadlines import RequestDeadline
 from dqlite_py.metrics import text_format
 from dqlite_py.metrics.histogram import LONG_DURATION_BUCKETS_S, Histogram
 
@@ -118,7 +119,8 @@ class CallInstrumentation:
                 result = await route.handler(*arguments, call)
             else:
                 async with asyncio.timeout(call.time_to_deadline_s) as deadline:
-                    result = await route.handler(*arguments, call)
+                    with RequestDeadline(call.time_to_deadline_s):
+                        result = await route.handler(*arguments, call)
             code = Code.OK
         except (BodyReadError, MalformedJson):
             code = Code.INVALID_ARGUMENT

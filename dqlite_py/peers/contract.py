@@ -37,6 +37,9 @@ class VersionRange:
 SUPPORTED_VERSIONS = VersionRange(7, 8)
 """The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
+CALL_DEADLINE_VERSION: Final = 8
+"""The first version in which a call carries the time for which its caller still waits."""
+
 PREVIOUS_RELEASE: Final = "0.3.0"
 """The oldest release that can form a cluster with this one."""
 
@@ -169,6 +172,7 @@ class PeerHandler(Protocol):
 
         If it raises a DqliteError, the calling peer receives that error. Fatal errors and all other
         exceptions are passed to ``on_error`` instead, and the calling peer receives PeerFailed.
+        ``loop.deadlines.time_left_s`` returns how long the caller still waits.
         """
 
     def on_unreachable(self, member_id: int) -> None:

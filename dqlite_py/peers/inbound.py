@@ -9,7 +9,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
+from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, RequestTimeout, TooManyRequests
+from dqlite_py.loop.deadlines import RequestDeadline
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo, PeerProbeHandler
 from dqlite_py.peers.env import TransportEnv
@@ -105,8 +106,10 @@ class InboundConnection:
         match decode_frame_body(body):
             case [FrameKind.MESSAGE, *_] as content:
                 self._deliver(decode_message(content))
+            case [FrameKind.CALL, int(call_id), str(method), bytes(payload), float(left_s)] if not math.isnan(left_s):
+                self._serve_call(call_id, method, payload, left_s)
             case [FrameKind.CALL, int(call_id), str(method), bytes(payload)]:
-                self._serve_call(call_id, method, payload)
+                self._serve_call(call_id, method, payload, math.inf)
             case [FrameKind.PING]:
                 self._put(encode_frame([FrameKind.PONG.value, float(self._clock.wall_s())]))
             case content:
@@ -123,16 +126,21 @@ class InboundConnection:
             self._handler.on_error(error)
 
     # --- calls --------------------------------------------------------------------------------
-    def _serve_call(self, call_id: int, method: str, payload: bytes) -> None:
+    def _serve_call(self, call_id: int, method: str, payload: bytes, left_s: float) -> None:
         if method == CANCEL_METHOD:
             self._cancel_bulk_call(int.from_bytes(payload, "big"))
             return
         if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(method):
             self._put(encode_call_failure_frame(call_id, TooManyRequests()))
             return
+        if left_s <= 0:
+            self._fail(call_id, RequestTimeout())
+            return
         self._counters.calls_served += 1
+        deadline = RequestDeadline(left_s)
         try:
-            result = self._handler.on_call(self.member_id, method, payload)
+            with deadline:
+                result = self._handler.on_call(self.member_id, method, payload)
         except Exception as error:  # sent to the caller
             self._fail(call_id, error)
             return
@@ -143,7 +151,7 @@ class InboundConnection:
         if isinstance(result, Promise):
             result.add_done_callback(partial(self._on_call_done, call_id))
         else:
-            task = self._spawn(self._finish(call_id, result))
+            task = self._spawn(self._finish(call_id, result, deadline))
             if method.startswith(self._limits.bulk_methods):
                 self._bulk_tasks[call_id] = task
 
@@ -163,9 +171,10 @@ class InboundConnection:
         else:
             self._reply(call_id, payload)
 
-    async def _finish(self, call_id: int, result: Coroutine[Any, Any, bytes]) -> None:
+    async def _finish(self, call_id: int, result: Coroutine[Any, Any, bytes], deadline: RequestDeadline) -> None:
         try:
-            payload = await result
+            with deadline:
+                payload = await result
         except Exception as error:  # sent to the caller
             self._fail(call_id, error)
         else:

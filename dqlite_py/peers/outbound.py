@@ -18,8 +18,9 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
+from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo
+from dqlite_py.peers.contract import CALL_DEADLINE_VERSION, CANCEL_METHOD, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -38,7 +39,7 @@ from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.raft.messages import Message
 from dqlite_py.seams import Clock, Stream, TlsFailed, delay_to_next_multiple
 
-_CALL_OVERHEAD_BYTES = 64  # array, kind, call id and lengths around method and payload
+_CALL_OVERHEAD_BYTES = 64  # array, kind, call id, time left and lengths around method and payload
 _MAX_REPORTED_REASONS = 16  # per peer, until it is connected again
 _PING_FRAME = encode_frame([FrameKind.PING.value])
 
@@ -171,7 +172,9 @@ class OutboundPeer:
         self._calls = CallTable(env.clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s)
         self._peer_counters = env.counters.peers[member_id]
         self._queue = SendQueue(limits, env.counters, member_id, env.batcher)
-        self._held_calls: list[tuple[PendingCall, bytes]] = []
+        # Each with its method, payload and deadline. The encoding depends on the coming handshake.
+        self._held_calls: list[tuple[PendingCall, str, bytes, float]] = []
+        self._sends_time_left = False  # on the current connection
         self._held_call_bytes = 0
         self._attempt = 0
         self._next_address_index = 0
@@ -251,23 +254,32 @@ class OutboundPeer:
         """
         if self._stream is None and not self._dialing:
             raise PeerUnreachable
-        if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.max_frame_bytes:
+        size_bytes = len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES
+        if size_bytes > self._limits.max_frame_bytes:
             raise RequestTooLarge
         if self._queue.should_reject_call(method):
             raise TooManyRequests
         call = self._calls.register(timeout_s)
-        frame = encode_frame([1, call.call_id, method, payload])  # FrameKind.CALL
+        left_s = min(timeout_s, time_left_s())
         if self._stream is not None:
-            accepted = call.sent = self._queue.put(frame)
+            accepted = self._send_call(call, method, payload, left_s)
         else:
-            accepted = self._held_call_bytes + len(frame) <= self._limits.send_queue_bytes
+            accepted = self._held_call_bytes + size_bytes <= self._limits.send_queue_bytes
             if accepted:
-                self._held_calls.append((call, frame))
-                self._held_call_bytes += len(frame)
+                self._held_calls.append((call, method, payload, self._clock.now_s() + left_s))
+                self._held_call_bytes += size_bytes
         if not accepted:
             self._calls.discard(call)
             raise TooManyRequests
         return call
+
+    def _send_call(self, call: PendingCall, method: str, payload: bytes, left_s: float) -> bool:
+        """Queue a call on the established connection; return False if the queue is full."""
+        content = [1, call.call_id, method, payload]  # FrameKind.CALL
+        if self._sends_time_left:
+            content.append(float(left_s))
+        call.sent = self._queue.put(encode_frame(content))
+        return call.sent
 
     def discard_call(self, call: PendingCall) -> None:
         """Remove a call whose caller has stopped waiting."""
@@ -336,6 +348,7 @@ class OutboundPeer:
             if result.is_dialer_removed:
                 self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("the peer reports that this member has been removed")
+            self._sends_time_left = result.peer_info.protocol_version >= CALL_DEADLINE_VERSION
             self._on_handshake(self.member_id, result.peer_info)
         except BaseException:
             stream.close()
@@ -368,11 +381,9 @@ class OutboundPeer:
         self._queue.attach(stream)
         self._send_ping()  # the first write after an election needs the peer's clock
         held, self._held_calls, self._held_call_bytes = self._held_calls, [], 0
-        for call, frame in held:
-            if not call.response.done():
-                call.sent = self._queue.put(frame)
-                if not call.sent:
-                    self._calls.fail(call.call_id, TooManyRequests())
+        for call, method, payload, deadline_s in held:
+            if not (call.response.done() or self._send_call(call, method, payload, deadline_s - self._clock.now_s())):
+                self._calls.fail(call.call_id, TooManyRequests())
         self._handler.on_connected(self.member_id)
 
     async def _receive(self, stream: Stream) -> None:

@@ -218,6 +218,9 @@ class PeerTransport:
         RequestTimeout or ConnectionLost if its outcome is unknown. An error of the peer's handler
         is raised as it is. The timeout may fire up to ``limits.call_timeout_resolution_s`` late.
         Calls may complete out of order.
+
+        The peer may drop the call after ``timeout_s``, or after the deadline of the current request
+        (``loop.deadlines``) if that is earlier. That also results in RequestTimeout.
         """
         peer = self._peers.get(to)
         if peer is None:

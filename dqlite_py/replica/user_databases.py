@@ -29,6 +29,7 @@ from dqlite_py.errors import (
     TooManyDatabases,
 )
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
+from dqlite_py.loop.deadlines import require_time_left
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -279,6 +280,7 @@ class UserDatabases:
 
     async def _commit(self, data: bytes) -> bytes:
         """Propose a log entry, wait until it is applied locally, and return its log index, encoded with msgpack."""
+        require_time_left()  # the request may have waited for earlier changes
         term, storage = self._leadership.term, self._driver.storage
         index = self._driver.propose(term, data) if term else None
         self._driver.schedule_outputs()

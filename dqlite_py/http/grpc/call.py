@@ -44,6 +44,7 @@ from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import SMALL_WINDOW_BYTES
 from dqlite_py.http.task_owner import TaskOrPromise, TaskOwner
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
+from dqlite_py.loop.deadlines import RequestDeadline
 from dqlite_py.loop.promise import Promise
 
 CONTENT_TYPE = b"application/grpc"
@@ -191,6 +192,7 @@ class GrpcCall(ABC):
         "_assembler",
         "_budgeted_bytes",
         "_deadline",
+        "_deadline_timer",
         "_drain_waiter",
         "_head",
         "_headers_sent",
@@ -230,9 +232,11 @@ class GrpcCall(ABC):
         # Single-request calls move this to the end of the request.
         self._started_s = stream.started_s
         self.ended = False  # the status is sent, or the client is gone
-        self._deadline: asyncio.TimerHandle | None = None
+        self._deadline: RequestDeadline | None = None
+        self._deadline_timer: asyncio.TimerHandle | None = None
         if head.context.time_to_deadline_s is not None:
-            self._deadline = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
+            self._deadline_timer = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
+            self._deadline = RequestDeadline(head.context.time_to_deadline_s)
             stream.timeout_s = head.context.time_to_deadline_s
 
     @property
@@ -366,7 +370,11 @@ class GrpcCall(ABC):
     async def _run(self, request: Any) -> None:
         """Run the handler, and end the call with a status whatever happens."""
         try:
-            await self._serve(request)
+            if self._deadline is None:
+                await self._serve(request)
+            else:
+                with self._deadline:
+                    await self._serve(request)
         except asyncio.CancelledError:
             self.on_server_stopped()
             raise
@@ -521,8 +529,8 @@ class GrpcCall(ABC):
     def _close(self, code: Code) -> None:
         """Mark the call as ended, release its deadline timer and memory, and record metrics."""
         self.ended = True
-        if self._deadline is not None:
-            self._deadline.cancel()
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
         self._release_ticket()
         service = self._service
         if self._budgeted_bytes:
@@ -667,7 +675,11 @@ class UnaryCall(SingleRequestCall):
                 request = method.decode(message)
             except Exception:
                 request = self._decode(message)  # raises the proper GrpcError
-            work = method.handler(request, self._head.context)
+            if self._deadline is None:
+                work = method.handler(request, self._head.context)
+            else:
+                with self._deadline:
+                    work = method.handler(request, self._head.context)
         except Exception as error:
             self._on_handler_error(error)
             return

@@ -28,6 +28,7 @@ from dqlite_py.errors import (
     RequestTimeout,
     UnhealthyCluster,
 )
+from dqlite_py.loop.deadlines import require_time_left
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped, RawNode, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -103,6 +104,7 @@ class MembershipChanger:
             return voter in active and self._is_reachable(voter)
 
         async with self._change_lock:
+            require_time_left()
             self._require_serving()
             member = validate_remove(self._catalog(), member_id, is_available)
             if member_id == self._env.member_id:
@@ -261,6 +263,7 @@ class MembershipChanger:
     async def _change(self, kind: ConfChangeKind, node_id: int, check: Callable[[], Member], token_id: str) -> None:
         """Validate a change, propose it and wait until it is applied. Changes run one at a time."""
         async with self._change_lock:
+            require_time_left()
             self._require_serving()
             await self._commit(kind, node_id, check(), token_id)
 

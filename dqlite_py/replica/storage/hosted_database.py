@@ -65,6 +65,7 @@ class WriteRequest:
     promise: Promise[Any]
     deadline_s: float
     busy_deadline_s: float = math.inf  # applies only while another writer has the database
+    caller_deadline_s: float = math.inf  # unlike ``deadline_s``, it is never extended
 
 
 def _no_op() -> None:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from dqlite_py.errors import NoLeader, NotLeader, PeerUnreachable, RequestTimeout, TooManyRequests
 from dqlite_py.loop.client_context import hold_request_memory
+from dqlite_py.loop.deadlines import RequestDeadline, time_left_s
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.write.write_queue import fail_promise
@@ -29,6 +30,7 @@ class _WaitingWrite:
     command: Any
     size_bytes: int
     deadline_s: float
+    caller_deadline: RequestDeadline
     result: Promise[Any]
     release_memory: Callable[[], None]
 
@@ -72,7 +74,7 @@ class WriteBacklog:
         The promise fails with TooManyRequests if the backlog is full.
         """
         result: Promise[Any] = Promise()
-        self._enqueue(command, deadline_s, result)
+        self._enqueue(command, deadline_s, RequestDeadline(time_left_s()), result)
         return result
 
     async def run(self) -> None:
@@ -88,7 +90,15 @@ class WriteBacklog:
         while self.waiting:
             fail_promise(self._dequeue().result, NoLeader())
 
-    def _enqueue(self, command: Any, deadline_s: float, result: Promise[Any], *, is_retry: bool = False) -> None:
+    def _enqueue(
+        self,
+        command: Any,
+        deadline_s: float,
+        caller_deadline: RequestDeadline,
+        result: Promise[Any],
+        *,
+        is_retry: bool = False,
+    ) -> None:
         limits, size_bytes = self._limits, command.size_bytes
         is_full = (
             len(self.waiting) >= limits.max_backlog_requests or self._size_bytes + size_bytes > limits.max_backlog_bytes
@@ -98,9 +108,13 @@ class WriteBacklog:
             return
         self._size_bytes += size_bytes
         if is_retry:
-            self.waiting.appendleft(_WaitingWrite(command, size_bytes, deadline_s, result, lambda: None))
+            self.waiting.appendleft(
+                _WaitingWrite(command, size_bytes, deadline_s, caller_deadline, result, lambda: None)
+            )
         else:
-            self.waiting.append(_WaitingWrite(command, size_bytes, deadline_s, result, hold_request_memory(size_bytes)))
+            self.waiting.append(
+                _WaitingWrite(command, size_bytes, deadline_s, caller_deadline, result, hold_request_memory(size_bytes))
+            )
         self._has_writes.set()
 
     def _dequeue(self) -> _WaitingWrite:
@@ -156,22 +170,24 @@ class WriteBacklog:
             return
         deadline_s = max(write.deadline_s, self._earliest_deadline_s)
         try:
-            sent = self._send(write.command, deadline_s)
+            with write.caller_deadline:
+                sent = self._send(write.command, deadline_s)
         except RETRYABLE_ERRORS:
             self._was_refused = True
         except Exception as error:  # the writer receives it
             fail_promise(self._dequeue().result, error)
         else:
             self._dequeue()
-            sent.add_done_callback(partial(self._on_sent_write_done, write.command, deadline_s, write.result))
+            sent.add_done_callback(partial(self._on_sent_write_done, write, deadline_s))
 
-    def _on_sent_write_done(self, command: Any, deadline_s: float, result: Promise[Any], sent: Promise[Any]) -> None:
+    def _on_sent_write_done(self, write: _WaitingWrite, deadline_s: float, sent: Promise[Any]) -> None:
+        result = write.result
         if result.done():
             return
         if sent.error is None:
             result.set_result(sent.result())
         elif isinstance(sent.error, RETRYABLE_ERRORS):
             self._was_refused = True
-            self._enqueue(command, deadline_s, result, is_retry=True)
+            self._enqueue(write.command, deadline_s, write.caller_deadline, result, is_retry=True)
         else:
             result.set_exception(sent.error)

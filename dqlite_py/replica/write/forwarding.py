@@ -69,7 +69,8 @@ class WriteForwarder:
         The promise resolves when this member has applied the write, so that the client sees it even
         in a serializable read here. If this member lags by more than the request timeout, the
         promise resolves nevertheless, because the write is committed. For the errors, see
-        ``PeerTransport.start_call``. Cancelling the promise does not withdraw the write.
+        ``PeerTransport.start_call``. Cancelling the promise does not withdraw the write, but the leader
+        drops it if it is still queued at the deadline of the current request.
         """
         payload = self._machine.encode_command(command)
         call = self._transport.start_call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)

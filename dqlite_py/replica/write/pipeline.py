@@ -305,6 +305,8 @@ class WritePipeline:
         if batch_requests:
             scheduler.batch_ran_last = True
             self._execute_commands(batch_requests)
+        elif queued and not (self._queue.waiting or self._steps.waiting):
+            self.run_next_batch()  # all commands were dropped, so a waiting transaction is next
 
     def _next_batch(self) -> list[WriteRequest]:
         """Dequeue the requests to execute next: one step of a maintenance job, or a batch of client commands.

@@ -25,6 +25,7 @@ from dqlite_py.errors import (
     TooManyRequests,
     TransactionEnded,
 )
+from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -79,22 +80,27 @@ class WriteQueue:
     ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
-        ``deadline_s`` defaults to the request timeout from now.
+        ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too.
         """
         limits = self._limits
         if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
             raise TooManyRequests
         promise: Promise[Any] = Promise()
+        now_s = self._clock.now_s()
         if deadline_s is None:
-            deadline_s = self._clock.now_s() + self._timeout_s
-        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s))
+            deadline_s = now_s + self._timeout_s
+        self.waiting.append(
+            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + time_left_s())
+        )
         self.size_bytes += size_bytes
         return promise
 
     def expire(self) -> None:
         """Fail the commands whose deadline has passed with RequestTimeout. They never ran."""
         now_s = self._clock.now_s()
-        self._fail_where(lambda request: request.deadline_s < now_s, RequestTimeout)
+        self._fail_where(
+            lambda request: request.deadline_s < now_s or request.caller_deadline_s < now_s, RequestTimeout
+        )
 
     def refuse_busy(self) -> None:
         """Fail the commands whose busy timeout has passed with SQLITE_BUSY. They never ran."""
@@ -114,17 +120,22 @@ class WriteQueue:
         """Remove and return the next batch of queued write commands.
 
         The batch has at most ``max_commands`` commands. Their total size is at most
-        ``max_batch_bytes``, unless the batch is a single command.
+        ``max_batch_bytes``, unless the batch is a single command. Commands whose caller's deadline has
+        passed fail with RequestTimeout instead.
         """
         taken: list[WriteRequest] = []
         size_bytes = 0
-        waiting = self.waiting
+        waiting, now_s = self.waiting, self._clock.now_s()
         while waiting and len(taken) < max_commands:
             if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
                 break
             request = waiting.popleft()
             self.size_bytes -= request.size_bytes
             if request.promise.done():  # the caller was cancelled before the command ran
+                continue
+            if request.caller_deadline_s < now_s:
+                # Not at once: the promise's callback must not re-enter the pipeline while it forms a batch.
+                asyncio.get_running_loop().call_soon(fail_promise, request.promise, RequestTimeout())
                 continue
             size_bytes += request.size_bytes
             taken.append(request)
@@ -284,14 +295,14 @@ class WriteLockScheduler:
         self._join_barrier_if_due()
         self._run_next_batch()
         try:
-            async with asyncio.timeout(self._limits.request_timeout_s):
+            async with asyncio.timeout(min(self._limits.request_timeout_s, time_left_s())):
                 await lock_granted
             transaction.begin(self._max_transaction_bytes)
         except BaseException as error:
             # The lock may have been granted just before the error.
             if transaction is self.current_transaction:  # pragma: no cover - cancellation race
                 transaction.roll_back()
-            if isinstance(error, TimeoutError):  # pragma: no cover - timeout
+            if isinstance(error, TimeoutError):
                 raise RequestTimeout from None
             raise
         return transaction
