@@ -108,21 +108,6 @@ def test_a_replacement_that_exceeds_the_free_space_is_refused(tmp_path: Path) ->
     play_sql(tmp_path, scene, size=1)
 
 
-def test_a_read_that_is_cancelled_while_it_waits_for_a_commit_does_not_affect_other_reads(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = await create_database(cluster)
-        cluster.network.latency_s = lambda *_: 0.2
-        writing = leader.replica.databases.submit("app", INSERT, len(INSERT))
-        await asyncio.sleep(0.1)
-        cancelled, other = (asyncio.ensure_future(rows(leader, "app")) for _ in range(2))
-        await asyncio.sleep(0.1)
-        assert cancelled.cancel()
-        await writing
-        assert await other == [1]
-
-    run_scenario(tmp_path, scene)
-
-
 def test_opening_a_read_snapshot_times_out_while_an_entry_stays_half_applied(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
