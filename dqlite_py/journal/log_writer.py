@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken, classify_disk_error
+from dqlite_py.journal.erasure import erase_batch
 from dqlite_py.journal.recovery import LogSegment, RecoveredLog, segment_path
 from dqlite_py.journal.segment import (
     FIRST_BATCH_OFFSET,
@@ -17,7 +18,7 @@ from dqlite_py.journal.segment import (
     encode_batch,
     max_batch_bytes,
 )
-from dqlite_py.journal.spare_segments import SpareSegmentPool, write_zeros
+from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import Entry, HardState
 from dqlite_py.seams import Disk
 
@@ -193,7 +194,7 @@ class LogWriter:
         """Durably erase the remains of a failed write, and remove obsolete segment files."""
         try:
             if self._torn_end:
-                write_zeros(self._segments[-1].file, self._end, self._torn_end)
+                erase_batch(self._segments[-1].file, self._end, self._torn_end)
                 self._torn_end = 0
             if self._obsolete_paths:
                 for path in self._obsolete_paths:

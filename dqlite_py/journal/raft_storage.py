@@ -10,7 +10,7 @@ from typing import Final
 from dqlite_py.errors import CorruptFile, DiskFailed, classify_disk_error
 from dqlite_py.journal.log_writer import LogStorageLimits, LogWriter, LogWriteResult
 from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.recovery import LogSegment, RecoveredLog, recover
+from dqlite_py.journal.recovery import LogSegment, RecoveredLog, recover, repair_tail
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import RECORD_HEADER_BYTES, EntryLocationTable, checksum_seed, decode_entry
 from dqlite_py.journal.spare_segments import SpareSegmentPool
@@ -132,6 +132,8 @@ class RaftStorage:
         self.store_hard_state = writer.store_hard_state
         self.store_commit_index = writer.store_commit_index
         self.prepare_spare, self.has_spare = spares.zero_next_chunk, spares.has_spare
+        self.pause_preallocation, self.resume_preallocation = spares.pause, spares.resume
+        self._unrepaired: RecoveredLog | None = recovered
 
     @classmethod
     def open(
@@ -142,6 +144,7 @@ class RaftStorage:
         limits: LogStorageLimits | None = None,
         *,
         create: bool = True,
+        repair: bool = True,
     ) -> RaftStorage:
         """Recover the Raft log in ``directory`` and open it. This call blocks.
 
@@ -152,6 +155,9 @@ class RaftStorage:
 
         Pass ``create=False`` once the member has joined a cluster. A directory without segments is
         then refused, because the term and vote are lost.
+
+        A caller that may still refuse the start passes ``repair=False``, and calls ``repair``
+        before it acts on an entry or writes to the log.
 
         Raises CorruptFile (DamagedTail if only the last batch is affected), NewerFormat or
         DiskFailed, and leaves the files unchanged in these cases.
@@ -178,11 +184,19 @@ class RaftStorage:
             spares.add_for_recycling(recovered.spare_path)
         writer = LogWriter(reserve.disk, directory, limits, spares, recovered)
         storage = cls(manifest, limits, recovered, writer, spares, reserve)
+        if repair or not keep:
+            storage.repair()
         if keep:
             storage._start_after_manifest()
         else:
             storage.publish_install(storage.install(manifest))()
         return storage
+
+    def repair(self) -> None:
+        """Make all that ``open`` has read durable, and erase a torn write. Worker thread only; raises DiskFailed."""
+        if self._unrepaired is not None:
+            repair_tail(self._unrepaired)
+            self._unrepaired = None
 
     def _start_after_manifest(self) -> None:
         """Treat the entries up to the snapshot's index as compacted and committed."""

@@ -5,7 +5,7 @@ last batch of the newest segment can therefore be torn by a crash. A damaged bat
 by another one was once durable, so it is corrupt.
 
 For the same reason, only the last batch and the space after it can differ between the page cache
-and the disk. That happens if the previous process was killed or its last sync failed. Recovery
+and the disk. That happens if the previous process was killed or its last sync failed. ``repair_tail``
 rewrites that range, because Linux marks the pages clean after a failed sync.
 """
 
@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from dqlite_py.errors import CorruptFile, DamagedTail
+from dqlite_py.errors import CorruptFile, DamagedTail, classify_disk_error
+from dqlite_py.journal.erasure import end_of_remains, erase_batch
 from dqlite_py.journal.reserve import RESERVE_PREFIX
 from dqlite_py.journal.segment import (
     BATCH_MAGIC,
@@ -37,7 +38,6 @@ SPARE_PREFIX: Final = "spare-"
 SPARE_SUFFIX: Final = ".tmp"  # of a preallocated segment that is not in use yet
 _MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
 _BATCH_HEADER_BYTES: Final = 24
-_WRITE_BYTES: Final = 64 << 10
 
 
 @dataclass(slots=True)
@@ -61,6 +61,8 @@ class RecoveredLog:
     torn_tail_bytes: int
     # A spare segment left by the previous process; its content is arbitrary.
     spare_path: str | None = None
+    last_batch: bytes = b""  # it ends at ``end_offset``, and may not be durable
+    remains_end_offset: int = 0  # the disk may have parts of a torn write from ``end_offset`` up to here
 
 
 def segment_path(directory: str, sequence: int) -> str:
@@ -71,9 +73,9 @@ def segment_path(directory: str, sequence: int) -> str:
 def recover(disk: Disk, directory: str) -> RecoveredLog | None:
     """Read the Raft log in ``directory`` at startup; return ``None`` if there is no segment.
 
-    A last write that a crash has torn is erased, and unfinished files are removed. The files that
-    reserve disk space and the largest preallocated segment are kept, because on a full disk their
-    space might not be available again. Everything that was read is durable on return.
+    Unfinished files are removed. The files that reserve disk space and the largest preallocated
+    segment are kept, because on a full disk their space might not be available again. Call
+    ``repair_tail`` before the log is used.
 
     Raises CorruptFile, without changing any file, if durable data is damaged or missing. Also
     raises NewerFormat and OSError.
@@ -163,24 +165,27 @@ def _scan_segment(state: RecoveredLog, segment: LogSegment, following: SegmentHe
         if used > at:
             require_torn_tail(path, data, checksum_seed(header.sequence), at, used)
             state.torn_tail_bytes = used - at
-        _rewrite_tail(segment, data, last_batch, at)
+        state.last_batch, state.remains_end_offset = data[last_batch:at], end_of_remains(data, at, used)
     elif at != following.previous_segment_end or used > at:
         raise CorruptFile(path=path, detail=f"synced data is damaged at byte {at}")
 
 
-def _rewrite_tail(segment: LogSegment, data: bytes, start: int, end: int) -> None:
-    """Rewrite the log's last batch, ``data[start:end]``, zero the rest of the segment, and sync.
+def repair_tail(log: RecoveredLog) -> None:
+    """Make the last batch of a recovered log durable, and erase any torn write after it.
 
-    After a failed sync, that range may differ between the page cache and the disk. The batch is
-    overwritten with the same bytes, so a crash during this call cannot damage it, and the file does
-    not grow. The rest is zeroed even if it reads as zeros, because an earlier recovery may have
-    erased a torn write only in the page cache.
+    The batch is overwritten with the same bytes, so a crash during this call cannot damage it, and
+    the file does not grow. Raises DiskFailed.
     """
-    length = segment.header.length
-    for at in range(start, length, _WRITE_BYTES):
-        stop = min(at + _WRITE_BYTES, length)
-        segment.file.pwrite(data[at : min(stop, end)].ljust(stop - at, b"\0"), at)
-    segment.file.fdatasync()
+    if not log.segments:
+        return
+    segment = log.segments[-1]
+    try:
+        segment.file.pwrite(log.last_batch, log.end_offset - len(log.last_batch))
+        erase_batch(segment.file, log.end_offset, log.remains_end_offset)  # its sync covers the batch
+    except OSError as error:
+        for opened in log.segments:
+            opened.file.close()
+        raise classify_disk_error(segment.path, error) from error
 
 
 def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tuple[int, int, int]:

@@ -7,17 +7,15 @@ spare, and then in segments that compaction has dropped, which are zeroed in pla
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Final
 
 from dqlite_py.errors import DiskFull, classify_disk_error
+from dqlite_py.journal.erasure import write_zeros
 from dqlite_py.journal.recovery import SPARE_PREFIX, SPARE_SUFFIX
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import SECTOR_BYTES
 from dqlite_py.seams import Disk, DiskFile
-
-ZEROING_CHUNK_BYTES: Final = 64 << 10  # per write; the thread's heap retains a buffer of this size
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +48,25 @@ class SpareSegmentPool:
         self._counts = {"now": 0, "ahead": 0, "used": 0}  # each counter is used by one thread only
         self._closed = False
         self._lacks_space = False  # the disk was full since the last full-length spare was created
+        self._is_paused = False
+        self._recovered_bytes = 0  # of the previous process's spare, from a pause until it is zeroed
+
+    def pause(self) -> None:
+        """Zero nothing until ``resume`` is called or the log needs a new segment. Raises DiskFailed.
+
+        Call this before any other thread uses the pool.
+        """
+        self._is_paused = True
+        for path in self._reusable:
+            try:
+                with closing(self._disk.open(path)) as file:
+                    self._recovered_bytes = file.size()
+            except OSError as error:
+                raise classify_disk_error(path, error) from error
+
+    def resume(self) -> None:
+        """End a pause. Thread-safe."""
+        self._is_paused = False
 
     def has_spare(self) -> bool:
         """Return whether a spare segment is ready. Thread-safe."""
@@ -59,7 +76,7 @@ class SpareSegmentPool:
     def allocated_bytes(self) -> int:
         """The current length of the spare segment, even if it is not ready yet. Thread-safe."""
         spare = self._ready or self._in_progress
-        return 0 if spare is None else spare.length
+        return self._recovered_bytes if spare is None else spare.length
 
     def path_to_recycle_into(self) -> str | None:
         """Return the path to which a compacted segment file should be renamed for reuse, or None.
@@ -89,8 +106,9 @@ class SpareSegmentPool:
                 self._ready = self._in_progress = None
 
     def _zero_chunk(self) -> bool:
-        if self._ready is not None or self._closed:
+        if self._ready is not None or self._closed or self._is_paused:
             return False
+        self._recovered_bytes = 0
         path = self._directory
         try:
             grown = self._in_progress = self._in_progress or self._begin()
@@ -148,6 +166,7 @@ class SpareSegmentPool:
         If none is ready, a file is created now, with at least ``fallback_bytes`` as well. Raises
         DiskFailed. After DiskFull the call may be retried.
         """
+        self.resume()
         spare = self._ready
         if spare is not None and spare.length >= needed_bytes:
             self._ready = None
@@ -199,17 +218,6 @@ class SpareSegmentPool:
             path = f"{self._directory}/{SPARE_PREFIX}{kind}-{self._counts[kind]}{SPARE_SUFFIX}"
             if not self._disk.exists(path):
                 return path
-
-
-def write_zeros(file: DiskFile, start: int, end: int) -> None:
-    """Durably overwrite the bytes of ``file`` from ``start`` up to ``end`` with zeros.
-
-    Raises OSError.
-    """
-    zeros = bytes(min(end - start, ZEROING_CHUNK_BYTES))
-    for at in range(start, end, len(zeros) or 1):
-        file.pwrite(zeros[: end - at], at)
-    file.fdatasync()
 
 
 def _extend(spare: SpareSegment, more_bytes: int) -> SpareSegment:

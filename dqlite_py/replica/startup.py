@@ -62,7 +62,7 @@ async def recover_state(
         )
     catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
     storage = await log_worker.run(
-        lambda: RaftStorage.open(disk, datadir.raft_path, manifest, storage_limits, create=False)
+        lambda: RaftStorage.open(disk, datadir.raft_path, manifest, storage_limits, create=False, repair=False)
     )
     databases = DatabaseSet(seams, datadir, files, limits, storage.reserve)
     databases.generation = manifest.generation
@@ -78,6 +78,7 @@ async def recover_state(
         hosted = await databases.open_existing(record, has_other_servers=servers > 1)
         await databases.load_partial_transaction(hosted, manifest.index)
         require_base_index_committed(datadir, record.name, hosted.base_index, commit)
+    await log_worker.run(storage.repair)  # last, because the batch that it rewrites may be large
     history = CatalogHistory(CatalogVersion(manifest.index, manifest.conf_state, catalog))
     return RecoveredState(manifest, storage, databases, history, commit)
 

@@ -108,6 +108,7 @@ async def _build_and_run(
         settings = _replica_settings(config, membership, limits, extensions)
         with preserve_log_mtime(membership.datadir.raft_path):
             parts = await assemble_replica(membership.datadir, machine, seams, settings)
+        parts.storage.pause_preallocation()  # this start may still fail
         if membership.token.former is not None:
             parts.transport.accept_former_secret(membership.token.former.key)
         replica = Replica(parts)
@@ -119,7 +120,9 @@ async def _build_and_run(
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         recorder = FormerClusterRecorder(config, disk, replica)
         parts.peer_events.on_members_changed = recorder.members_changed.set
-        server = Server(config, membership, replica, services, ports, host, recorder)
+        server = Server(
+            config, membership, replica, services, ports, host, recorder, parts.storage.resume_preallocation
+        )
         return await server.run(stop)
     except MemberRemoved:
         if config.join.auto_rejoin:
@@ -209,6 +212,7 @@ class Server:
     ports: ServerPorts
     host: HostProgram
     recorder: FormerClusterRecorder
+    on_started: Callable[[], None]  # called once a leader has accepted this member, and it has caught up
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until ``stop`` is set or this member is removed."""
@@ -328,6 +332,7 @@ class Server:
         try:
             await replica.peer_url_publisher.publish()
             await replica.read_barrier()
+            self.on_started()
             record = next((m for m in replica.members() if m.id == replica.member_id), None)
             if record is None:
                 return False

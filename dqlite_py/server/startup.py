@@ -27,7 +27,7 @@ from dqlite_py.seams import Disk
 from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
-from dqlite_py.system.listening import ListenAddress, require_addresses_free
+from dqlite_py.system.listening import ListenAddress, require_addresses_free, require_socket_path_usable
 from dqlite_py.system.network import TcpNetwork
 
 T = TypeVar("T")
@@ -72,11 +72,15 @@ async def open_or_join_cluster(
 
         require_member_data(config, disk)
     is_new = not disk.exists(config.member.data_dir)
-    if not DataDir.has_identity(disk, config.member.data_dir):
+    is_member = DataDir.has_identity(disk, config.member.data_dir)
+    if not is_member:
         await require_free_ports(config)
     datadir = DataDir.open(disk, config.member.data_dir)
     try:
         require_datadir_kind(datadir, witness=config.join.witness)
+        if is_member:  # after the lock, whose error says more if this server is already running
+            await require_free_ports(config)
+        _require_usable_socket_paths(config)  # they may be inside the data directory
         rollback.finish_in_place_restore(datadir, disk)
         restore.install_staged_databases(datadir, disk)  # in case a crash interrupted a restore
         mode = choose_start_mode(datadir.identity is not None, config.join)
@@ -220,7 +224,6 @@ async def _first_start(
     if config.join.token and security.enrollment is not None:
         # The other servers of --initial-cluster need the CA before the cluster can be created.
         security.serve_enrollment(ClusterToken.parse(config.join.token))
-    staged = await _cancel_on_stop(stop, _stage_named_backup(config, datadir, disk))
     first = FirstStart(
         config,
         datadir,
@@ -233,19 +236,16 @@ async def _first_start(
         probing = is_still_running(former, TcpNetwork(security.peer_tls), config.join.token)
         if await _cancel_on_stop(stop, probing):
             raise record.refusal(former)
-    if config.join.auto_restore and state.creates_cluster:  # a server that joins needs no backup
-        staged = await _cancel_on_stop(stop, _stage_newest_backup(config, datadir, disk))
-    if staged is not None and state.manifest.index:
+    # The backup is unpacked last, so that a start that is refused has written almost nothing.
+    staged = await _cancel_on_stop(stop, _stage_requested_backup(config, datadir, disk, state))
+    if staged is not None:
         # Only this server has the restored data, so the other servers join as learners.
         state = restore.initial_state_with_databases(state.as_sole_founder(), staged)
-    elif staged is not None:
-        log.warning("--restore ignored: the cluster still exists, and this server is rejoining it")
-        disk.rmtree(staged.directory)
     store_datadir_kind(datadir, witness=config.join.witness)
     initial_state.store_initial_state(datadir, disk, state)
     record.delete()
     restore.install_staged_databases(datadir, disk)
-    if staged is not None and state.manifest.index:
+    if staged is not None:
         audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")
         if staged.content_note:
             log.info("cluster restored", extra={"detail": staged.content_note})
@@ -255,9 +255,16 @@ async def _first_start(
     return state
 
 
-async def _stage_named_backup(config: ServerConfig, datadir: DataDir, disk: Disk) -> StagedDatabases | None:
-    """Unpack the backup that ``--restore`` names. Returns None if the flag was not given."""
+async def _stage_requested_backup(
+    config: ServerConfig, datadir: DataDir, disk: Disk, state: InitialState
+) -> StagedDatabases | None:
+    """Unpack the backup that ``--restore`` or ``--auto-restore`` selects, if any. A server that joins needs none."""
+    if config.join.auto_restore and state.creates_cluster:
+        return await _stage_newest_backup(config, datadir, disk)
     if not config.join.restore:
+        return None
+    if not state.manifest.index:
+        log.warning("--restore ignored: the cluster still exists, and this server is rejoining it")
         return None
     from dqlite_py.server.restore_source import build_restore_source
 
@@ -320,13 +327,21 @@ async def require_free_ports(config: ServerConfig) -> None:
         ("listen-client-urls", () if config.join.witness else own.listen_client_urls),
         ("listen-peer-urls", own.listen_peer_urls),
         ("listen-metrics-urls", own.listen_metrics_urls if own.metrics_port_required else ()),
-        ("listen-client-http-urls", serving.http_urls),
+        ("listen-client-http-urls", () if config.join.witness else serving.http_urls),
     ):
         for url in urls:
             endpoint = Endpoint.parse(setting, url)
             if not endpoint.is_unix:  # an existing socket file is replaced
                 places.append(ListenAddress(endpoint.host, endpoint.port, setting))
     await require_addresses_free(places, reuse_port=serving.reuse_port)
+
+
+def _require_usable_socket_paths(config: ServerConfig) -> None:
+    """Raise StartRefused if a Unix socket for clients cannot be created."""
+    for url in () if config.join.witness else config.member.listen_client_urls:
+        endpoint = Endpoint.parse("listen-client-urls", url)
+        if endpoint.is_unix:
+            require_socket_path_usable(endpoint.path, "listen-client-urls")
 
 
 def _stored_token(datadir: DataDir) -> ClusterToken:

@@ -100,6 +100,7 @@ async def _open(config: ServerConfig, datadir: DataDir, outside: WitnessSeams, s
     )
     worker = outside.workers.create_worker("raft-log")
     manifest, storage = await open_witness_log(datadir, outside, limits, worker)
+    storage.pause_preallocation()  # this start may still fail
     witness = Witness(datadir, outside, settings, worker, manifest, storage)
     if token.former is not None:
         witness.transport.accept_former_secret(token.former.key)
@@ -149,6 +150,7 @@ async def _serve(
 async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
     """Signal readiness once this witness is a voter, then publish its peer URLs."""
     await witness.ready.wait()
+    witness.storage.resume_preallocation()
     member, cluster = f"{witness.member_id:x}", f"{witness.cluster_id:x}"
     log.info("ready: this witness votes", extra={"member": member, "cluster": cluster})
     ready()

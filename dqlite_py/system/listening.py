@@ -9,6 +9,7 @@ import asyncio
 import errno
 import os
 import socket
+import stat
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -168,6 +169,21 @@ async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_po
     finally:
         for one in sockets:
             one.close()
+
+
+def require_socket_path_usable(path: str, setting: str) -> None:
+    """Raise StartRefused unless a Unix socket can be bound at ``path``. An existing socket is not touched."""
+    try:
+        if not (os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode)):
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.bind(path)
+            os.unlink(path)
+        elif not os.access(os.path.dirname(path) or ".", os.W_OK):
+            raise PermissionError(errno.EACCES, "the socket cannot be replaced")
+    except OSError as error:
+        raise StartRefused(
+            reason=f"cannot listen for clients on {path}: {describe_socket_error(error)}; choose another --{setting}"
+        ) from None
 
 
 def explain_listen_error(address: ListenAddress, error: OSError | ValueError) -> str:

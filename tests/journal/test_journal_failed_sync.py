@@ -107,7 +107,8 @@ def test_an_installation_survives_a_kill_and_a_power_cut_at_any_two_operations(s
         restart(log)
 
 
-def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() -> None:
+@pytest.mark.parametrize("step", range(4))
+def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return(step: int) -> None:
     torn = 0
     for seed in range(30):
         disk = SimulatedDisk(Random(seed))
@@ -116,12 +117,14 @@ def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() ->
         with pytest.raises(PowerCut):
             log.append(1, 1, [b"x" * 3000])
         disk.crash()
-        disk.fault = failing_sync()
-        with pytest.raises(DiskFailed):
+        disk.fault = failing_sync(skipped=step)
+        try:
             restart(log)
+        except DiskFailed:
+            torn += 1
+        disk.fault = None
         disk.kill()
         restart(log)
-        torn += not log.before.entries
         log.append(log.before.last + 1, 1, [b"y" * 6000])  # starts a new segment
         append_and_lose_power(log)
     assert torn > 10

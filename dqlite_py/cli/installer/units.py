@@ -37,6 +37,17 @@ CPUWeight=1
 CPUWeight=idle
 MemoryMax=512M
 MemorySwapMax=0"""
+# The file $1 has the number of consecutive short runs, and the uptime at which the last one began.
+# It is absent during the delay, so `systemctl restart` ends the backoff.
+_BACKOFF_SCRIPT: Final = (
+    'trap "exit 0" TERM',
+    'n=0; last=0; [ ! -s "$1" ] || read n last <"$1"; rm -f "$1"',
+    "IFS=. read now rest </proc/uptime",
+    "[ $((now - last)) -lt 120 ] || n=0",
+    "delay=$((n < 3 ? 0 : n < 7 ? 1 << (n - 1) : 60))",
+    '[ $delay = 0 ] || { echo "waiting $delay s after $n failures in a row"; sleep $delay || exit 0; }',
+    'echo $((n + 1)) $((now + delay)) >"$1"',
+)
 
 
 def _quoted(word: object) -> str:
@@ -64,6 +75,19 @@ def resume_command(layout: Layout, program: Program) -> str:
     return f"{_quoted(program.python)} -I -m dqlite_py.cli.provision --resume {layout.settings}"
 
 
+def _backoff(layout: Layout) -> str:
+    """Return the directives that delay a start after repeated failures.
+
+    RestartSteps= needs systemd 254, and it counts all automatic restarts, however far apart they are.
+    """
+    path = f"/run/{layout.name}.failures"
+    script = "; \\\n    ".join(_BACKOFF_SCRIPT).replace("$", "$$")
+    return f"""\
+# After three failures in a row, wait up to 60 s before each start.
+ExecStartPre=-+/bin/sh -c '{script}' backoff {path}
+ExecStopPost=-+/bin/sh -c '[ "$$SERVICE_RESULT" != success ] || rm -f {path}'"""
+
+
 def server_unit(settings: Settings, program: Program) -> str:
     """Return the unit of the server."""
     layout, paths = settings.layout, server_paths(settings)
@@ -79,7 +103,8 @@ RequiresMountsFor={_quoted(resolved(paths.data))}
 StartLimitIntervalSec=0
 
 [Service]
-Type=notify{waiting}
+Type=notify
+{_backoff(layout)}{waiting}
 ExecStart={command_line(settings, program)}
 ExecReload=/bin/kill -HUP $MAINPID
 EnvironmentFile=-{layout.environment_file}

@@ -1,0 +1,92 @@
+"""Checks that read a backup before a restore writes anything.
+
+A supervisor repeats a failed start without end. A restore that found damage, a missing key or a lack
+of space only while unpacking would write all of the data each time. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+
+from dqlite_py.backup import encryption, storage
+from dqlite_py.backup.encryption import AgeIdentities
+from dqlite_py.backup.snapshot_file import MANIFEST_NAME, SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
+from dqlite_py.backup.timeline_reader import TimelineReader
+from dqlite_py.backup.zip_stream import ZipStreamVerifier
+from dqlite_py.replica.core import entries
+from dqlite_py.vfs import frames
+
+_CHUNK_BYTES = 1 << 20
+_MAX_MANIFEST_BYTES = 16 << 20
+_MEMBER_FILES_BYTES = 2 << 20  # for a new member's first log segment and its state files
+_CHECKSUMS_DIVISOR = 512  # two files have 4 bytes for each page of 4 KiB
+
+
+def read_verified_manifest(path: str, identities: AgeIdentities, tick: Tick) -> SnapshotManifest:
+    """Read a whole snapshot, and return its manifest. Raises SnapshotRefused if it is unusable."""
+    if _is_encrypted(path):
+        stream = ZipStreamVerifier(0, MANIFEST_NAME, _MAX_MANIFEST_BYTES)
+        try:
+            encryption.decrypt(_chunks(path, tick), stream.feed, identities, path)
+            return SnapshotManifest.from_json(stream.finish()[MANIFEST_NAME].prefix)
+        except (ValueError, KeyError):
+            pass  # another tool may have packed it; the reader decides, with a temporary file
+    with SnapshotFileReader(path, identities) as snapshot:
+        snapshot.verify()
+        return snapshot.manifest
+
+
+def _is_encrypted(path: str) -> bool:
+    with storage.open_file(path) as file, storage.translate_read_errors(path):
+        return encryption.is_encrypted(file.read(256))
+
+
+def _chunks(path: str, tick: Tick) -> Iterator[bytes]:
+    with storage.open_file(path) as file, storage.translate_read_errors(path):
+        while chunk := file.read(_CHUNK_BYTES):
+            tick()
+            yield chunk
+
+
+def measure_replay(reader: TimelineReader, base: SnapshotManifest, last: int, tick: Tick) -> tuple[int, int]:
+    """Read the archived entries after a snapshot, up to index ``last`` or a gap, without applying them.
+
+    Returns the index that a replay reaches, and the largest total size of the databases on the way,
+    in bytes. Raises HistoryMismatch.
+    """
+    sizes = {one.creation_index or -number: one.size_bytes for number, one in enumerate(base.databases)}
+    reached, peak_bytes = base.origin.index, sum(sizes.values())
+    with closing(reader.read_log_entries(reached + 1, last)) as changes:
+        for change in changes:
+            tick()
+            reached, content = change.log_index, entries.decode(change.data or b"")
+            if isinstance(content, entries.TransactionPartEntry) and content.number + 1 == content.total:
+                content = content.content
+            if isinstance(content, entries.FramesEntry):
+                sizes[content.database_id] = frames.encoded_database_bytes(content.frames)
+                peak_bytes = max(peak_bytes, sum(sizes.values()))
+            elif isinstance(content, entries.DropDatabaseEntry):
+                sizes.pop(content.database_id, None)
+    return reached, peak_bytes
+
+
+def require_space(path: str, data_bytes: int, directory: str) -> None:
+    """Raise SnapshotRefused unless there is room to restore the snapshot ``path`` to ``data_bytes`` of databases."""
+    needs = {directory: data_bytes + data_bytes // _CHECKSUMS_DIVISOR + _MEMBER_FILES_BYTES}
+    remedy = "Free some space and retry"
+    with storage.translate_os_errors(f"cannot measure the free space to restore {path}"):
+        if _is_encrypted(path):
+            temporary = tempfile.gettempdir()
+            place = directory if os.stat(temporary).st_dev == os.stat(directory).st_dev else temporary
+            needs[place] = needs.get(place, 0) + storage.file_size(path)
+            remedy = "Free some space, or set TMPDIR to another disk for the decrypted snapshot"
+        for place, needed_bytes in needs.items():
+            if shutil.disk_usage(place).free < needed_bytes:
+                raise SnapshotRefused(
+                    reason=f"not enough disk space in {place} to restore {path}: {(needed_bytes >> 20) + 1} MiB "
+                    f"needed. {remedy}."
+                )
