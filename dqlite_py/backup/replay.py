@@ -12,6 +12,7 @@ from dataclasses import replace
 from dqlite_py.backup.history import HistoryMismatch, WriteChain, mark_of
 from dqlite_py.backup.segments import ArchivedEntry
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused, Tick
+from dqlite_py.backup.storage import create_private_file
 from dqlite_py.kv.commands import decode_kv_metadata
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
@@ -168,7 +169,7 @@ class LogReplayer:
     def _change_catalog(self, index: int, content: _CatalogEntry) -> None:
         if isinstance(content, entries.CreateDatabaseEntry):
             path = os.path.join(self._scratch, f"{index}.sqlite")
-            with open(path, "wb") as file:
+            with create_private_file(path) as file:
                 file.write(content.first_page)
             self._sources[index] = DatabaseSource(content.name, path, content.quota_bytes, index)
             return

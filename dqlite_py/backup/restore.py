@@ -11,10 +11,11 @@ from __future__ import annotations
 import logging
 import os
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import apsw
 
@@ -22,11 +23,14 @@ from dqlite_py.auth import tables
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
 from dqlite_py.backup.side_effects import ExternalAccess, describe_restore, read_external_access
 from dqlite_py.backup.snapshot_file import (
+    DatabaseSource,
     ManifestDatabaseEntry,
     SnapshotFileReader,
+    SnapshotOrigin,
     SnapshotRefused,
     Tick,
     ignore_progress,
+    require_valid_database,
 )
 from dqlite_py.cluster.initial_state import InitialState, store_initial_state
 from dqlite_py.errors import DiskFailed
@@ -46,6 +50,7 @@ from dqlite_py.webhooks.table import detach_from_cluster
 if TYPE_CHECKING:
     from dqlite_py.backup.targets import RecoveryTarget
 
+_Database = TypeVar("_Database", ManifestDatabaseEntry, DatabaseSource)
 log = logging.getLogger(__name__)
 
 RESTORED_MARKER: Final = b"restored"  # entry metadata of a restored base: no watcher missed changes
@@ -117,13 +122,16 @@ class RestoreSource:
         with rewind.open_snapshot_at_recovery_target(
             self.path, self.target or RecoveryTarget(), self.identities, scratch, tick, self.warn
         ) as archive:
-            origin = archive.manifest.origin
-            if origin.stale and not origin.stopped_member:
-                self.warn(
-                    f"the state in {self.path} is stale: the member that saved it could not "
-                    "confirm that it was up to date, so acknowledged writes may be missing"
-                )
+            self.warn_if_stale(archive.manifest.origin)
             yield archive
+
+    def warn_if_stale(self, origin: SnapshotOrigin) -> None:
+        """Warn if a member without a quorum saved the state to restore."""
+        if origin.stale and not origin.stopped_member:
+            self.warn(
+                f"the state in {self.path} is stale: the member that saved it could not "
+                "confirm that it was up to date, so acknowledged writes may be missing"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,9 +168,23 @@ def stage_backup(
 ) -> StagedDatabases:
     """Unpack and verify a backup in a data directory that has no member yet.
 
-    Blocks, and calls the progress callback ``tick`` for each megabyte. On failure, removes its
-    files and raises SnapshotRefused.
+    The backup is checked first, and the directory needs space for only one copy of the data. Blocks,
+    and calls the progress callback ``tick``. On failure, removes its files and raises SnapshotRefused.
     """
+    # Imported lazily, because most servers never restore.
+    from dqlite_py.backup import preflight, rewind, scratch
+    from dqlite_py.backup.targets import RecoveryTarget
+
+    scratch.remove_abandoned(datadir.path)  # the files of a killed restore must not count as used space
+    target = source.target or RecoveryTarget()
+    if rewind.is_destination(source.path):
+        rebuilding = rewind.rebuild_databases(source.path, target, source.identities, datadir.path, tick, source.warn)
+        with rebuilding as (origin, sources):
+            source.warn_if_stale(origin)
+            return _stage(datadir, disk, origin, sources, _move, revisions, tick)
+    if target == RecoveryTarget():  # any other target is refused below
+        manifest = preflight.read_verified_manifest(source.path, source.identities, tick)
+        preflight.require_space(source.path, sum(one.size_bytes for one in manifest.databases), datadir.path)
     with source.open_snapshot(datadir.path, tick) as archive:
         return stage_snapshot(datadir, disk, archive, revisions, tick)
 
@@ -182,15 +204,38 @@ def stage_snapshot(
     The restored cluster's log will begin far above both the snapshot's log index and
     ``after_index``.
     """
-    directory, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
-    databases = archive.manifest.databases
     _require_free_space(archive, datadir.path, disk)
+    manifest, extract = archive.manifest, partial(archive.extract, tick=tick)
+    return _stage(datadir, disk, manifest.origin, manifest.databases, extract, revisions, tick, after_index)
+
+
+def _move(database: DatabaseSource, path: str) -> None:
+    """Sync a rebuilt database file, and rename it to ``path``."""
+    with open(database.path, "r+b") as file:
+        size_bytes = os.fstat(file.fileno()).st_size
+        require_valid_database(file.read(DATABASE_HEADER_BYTES), size_bytes, f"the restored database {database.name}")
+        os.fsync(file.fileno())
+    os.rename(database.path, path)
+
+
+def _stage(
+    datadir: DataDir,
+    disk: Disk,
+    origin: SnapshotOrigin,
+    databases: Sequence[_Database],
+    store_at: Callable[[_Database, str], None],
+    revisions: RevisionBump,
+    tick: Tick,
+    after_index: int = 0,
+) -> StagedDatabases:
+    """Stage ``databases``, of which etcd's is the first. ``store_at`` durably puts one of them at a path."""
+    directory = f"{datadir.path}/{RESTORE_DIRECTORY}"
     index = max(origin.index, after_index) + len(databases) + RESTORE_INDEX_GAP
     disk.rmtree(directory)
     disk.mkdir(directory)
     try:
         records = tuple(
-            _unpack(archive, one, directory, index - len(databases) + number, tick)
+            _unpack(one, store_at, directory, index - len(databases) + number)
             for number, one in enumerate(databases, 1)
         )
         revision, access = _reset_keyspace(f"{directory}/{PRIMARY_DATABASE}.sqlite", revisions)
@@ -218,15 +263,15 @@ def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk)
 
 
 def _unpack(
-    archive: SnapshotFileReader, database: ManifestDatabaseEntry, directory: str, creation_index: int, tick: Tick
+    database: _Database, store_at: Callable[[_Database, str], None], directory: str, creation_index: int
 ) -> DatabaseRecord:
-    """Extract one database from a snapshot under the file name that a member uses.
+    """Store one database of a backup under the file name that a member uses.
 
     Returns the record that describes the database in the new cluster's metadata.
     """
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
     path = f"{directory}/{record.file_name}.sqlite"
-    archive.extract(database, path, tick)
+    store_at(database, path)
     with open(path, "rb") as file:
         page_size = page_size_from_header(file.read(DATABASE_HEADER_BYTES))
     assert page_size, "the header was validated during extraction"

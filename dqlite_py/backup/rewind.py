@@ -12,14 +12,21 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
-from dqlite_py.backup import encryption, s3, scratch, snapshot_file, storage
+from dqlite_py.backup import encryption, preflight, s3, scratch, snapshot_file, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
 from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, mark_of, marks_differ, marks_prove_same
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, Timeline, format_time
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchiveSegment, to_ms
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
+from dqlite_py.backup.snapshot_file import (
+    DatabaseSource,
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotOrigin,
+    SnapshotRefused,
+    Tick,
+)
 from dqlite_py.backup.targets import (
     RecoveryPoint,
     RecoveryTarget,
@@ -62,6 +69,42 @@ def write_snapshot_at(
     Blocks. On failure, writes nothing and raises SnapshotRefused, which names the nearest
     recoverable points.
     """
+    recovery = _plan(location, target, identities, warn, accepts_older=accepts_older)
+    parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
+    with storage.translate_os_errors(f"cannot write {path}"), _best_state(recovery, parent, tick) as state:
+        return snapshot_file.write_snapshot(path, _origin_of(recovery, state), state.sources, tick, recipients)
+
+
+@contextmanager
+def rebuild_databases(
+    location: str,
+    target: RecoveryTarget,
+    identities: AgeIdentities,
+    parent: str,
+    tick: Tick,
+    warn: Callable[[str], None],
+) -> Iterator[tuple[SnapshotOrigin, list[DatabaseSource]]]:
+    """Yield the state at ``target`` as unsynced files below ``parent``, which the caller may move away.
+
+    The default target is the newest undamaged state. The backups and the free space are checked
+    before any file is written. Blocks; raises SnapshotRefused.
+    """
+    recovery = _plan(location, target, identities, warn, accepts_older=True)
+    with (
+        storage.translate_os_errors(f"cannot write to {parent}"),
+        _best_state(recovery, parent, tick, checks_first=True) as state,
+    ):
+        yield _origin_of(recovery, state), state.sources
+
+
+def _plan(
+    location: str,
+    target: RecoveryTarget,
+    identities: AgeIdentities,
+    warn: Callable[[str], None],
+    *,
+    accepts_older: bool,
+) -> _Recovery:
     inventory = BackupLister(location, identities).list()
     reader = TimelineReader(inventory, choose_timeline(inventory, target), identities, warn)
     is_lenient = accepts_older and target.unix_s is None and target.revision is None
@@ -72,20 +115,23 @@ def write_snapshot_at(
         point = RecoveryPoint(reader.timeline.last_index)
     else:
         point = point_at_time(reader, target.unix_s, warn)
-    reader.target_segment, last = point.segment, point.last_index
-    recovery = _Recovery(reader, target, point, is_lenient)
-    parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
-    with storage.translate_os_errors(f"cannot write {path}"), _best_state(recovery, parent, tick) as state:
-        origin = state.origin
-        if is_lenient and origin.index < last:
-            _require_only_damage(reader.failures)
-            warn(
-                f"the newest changes are not recoverable. The result is the state of "
-                f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
-            )
-        if target.unix_s is not None and origin.index == last:
-            origin = replace(origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True)
-        return snapshot_file.write_snapshot(path, origin, state.sources, tick, recipients)
+    reader.target_segment = point.segment
+    return _Recovery(reader, target, point, is_lenient)
+
+
+def _origin_of(recovery: _Recovery, state: LogReplayer) -> SnapshotOrigin:
+    """Return the origin of a recovered state. Raises SnapshotRefused if a retry could recover more."""
+    reader, target, point, is_lenient = recovery
+    origin, last = state.origin, point.last_index
+    if is_lenient and origin.index < last:
+        _require_only_damage(reader.failures)
+        reader.warn(
+            f"the newest changes are not recoverable. The result is the state of "
+            f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
+        )
+    if target.unix_s is not None and origin.index == last:
+        origin = replace(origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True)
+    return origin
 
 
 def _require_known_end(
@@ -138,7 +184,7 @@ def open_snapshot_at_recovery_target(
     newest undamaged state. Temporary files go into ``scratch_parent``, by default into the system's
     temporary directory. Blocks; raises SnapshotRefused.
     """
-    if not _is_destination(path):
+    if not is_destination(path):
         if target != RecoveryTarget():
             raise SnapshotRefused(
                 reason=f"{path} is not a backup directory: a time, a revision or a timeline "
@@ -154,7 +200,8 @@ def open_snapshot_at_recovery_target(
             yield snapshot
 
 
-def _is_destination(path: str) -> bool:
+def is_destination(path: str) -> bool:
+    """Return whether ``path`` is a backup directory or bucket, and not a snapshot file. Blocks."""
     if not s3.is_s3_url(path):
         return os.path.isdir(path)
     if path.endswith((snapshot_file.SNAPSHOT_SUFFIX, encryption.ENCRYPTED_SUFFIX)):
@@ -174,7 +221,7 @@ def _require_only_damage(failures: list[SnapshotRefused]) -> None:
 
 
 @contextmanager
-def _best_state(recovery: _Recovery, parent: str, tick: Tick) -> Iterator[LogReplayer]:
+def _best_state(recovery: _Recovery, parent: str, tick: Tick, *, checks_first: bool = False) -> Iterator[LogReplayer]:
     """Yield the state at the recovery target, built by replaying archived changes on the newest
     usable snapshot.
     """
@@ -184,20 +231,43 @@ def _best_state(recovery: _Recovery, parent: str, tick: Tick) -> Iterator[LogRep
         must_reach = not is_lenient and target.revision is None and base.origin.index < last
         if must_reach and not reader.reaches(base.origin.first_replay_index, last):
             continue
-        with scratch.temporary_directory(parent) as directory:
-            state = replay_from_snapshot(
-                reader, base, last, target.revision, directory, tick, is_target=base == point.snapshot
-            )
-            if state is not None and _is_target_history(recovery, base, state):
-                _require_target(reader, state, target, last, is_lenient)
-                yield state
-                return
+        if not checks_first or _passes_preflight(recovery, base, parent, tick):
+            with scratch.temporary_directory(parent) as directory:
+                state = replay_from_snapshot(
+                    reader, base, last, target.revision, directory, tick, is_target=base == point.snapshot
+                )
+                if state is not None and _is_target_history(recovery, base, state):
+                    _require_target(reader, state, target, last, is_lenient)
+                    yield state
+                    return
         is_committed = not (base.origin.stale or base.origin.unconfirmed_entries)
         if target.unix_s is None and is_committed and isinstance(reader.failures[-1], HistoryMismatch):
             raise _several_histories(reader.location, reader.timeline)
     if target.revision is not None and not reader.failures:
         raise _unreachable_revision(reader, target.revision, "the oldest snapshot is newer", [])
     raise _unreachable(reader, target)
+
+
+def _passes_preflight(recovery: _Recovery, base: ListedSnapshot, parent: str, tick: Tick) -> bool:
+    """Read ``base`` and the changes after it, and return whether it is usable. If not, skip it.
+
+    Raises SnapshotRefused if the replay would end too early, or would not fit in ``parent``.
+    """
+    reader, target, point, is_lenient = recovery
+    last = point.last_index if target.revision is None else base.origin.index  # only a replay finds a revision
+    try:
+        manifest = preflight.read_verified_manifest(base.file.path, reader.identities, tick)
+        reached, peak_bytes = preflight.measure_replay(reader, manifest, last, tick)
+    except SnapshotRefused as error:
+        tick()  # raises if the cause was a cancellation
+        reader.skip_unusable_file(base, _misfit(base, error) if isinstance(error, HistoryMismatch) else error)
+        return False
+    if reached < last:
+        if not is_lenient:
+            raise _unreachable(reader, target)
+        _require_only_damage(reader.failures)
+    preflight.require_space(base.file.path, peak_bytes, parent)
+    return True
 
 
 def _candidate_bases(recovery: _Recovery) -> list[ListedSnapshot]:

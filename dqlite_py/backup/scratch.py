@@ -26,7 +26,7 @@ def temporary_directory(parent: str = "", size_bytes: int = 0) -> Iterator[str]:
     Raises SnapshotRefused if the default location has less than ``size_bytes`` free, or OSError.
     """
     temporary = tempfile.gettempdir()
-    _remove_abandoned(parent or temporary)
+    remove_abandoned(parent or temporary)
     if not parent and shutil.disk_usage(temporary).free < size_bytes:
         raise SnapshotRefused(
             reason=f"not enough disk space in {temporary} for {(size_bytes >> 20) + 1} MiB of temporary files: "
@@ -54,7 +54,7 @@ def _locked(path: str) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _remove_abandoned(parent: str) -> None:
+def remove_abandoned(parent: str) -> None:
     """Remove the directories that killed processes left, as far as permissions allow."""
     with suppress(OSError):
         for name in os.listdir(parent):

@@ -326,6 +326,12 @@ def encoded_page_size(data: bytes) -> int:
     return 1 << size_bits
 
 
+def encoded_database_bytes(data: bytes) -> int:
+    """Return the size of the database after an encoded batch."""
+    page_count: int = _DELTAS.unpack_from(data)[2]
+    return page_count * encoded_page_size(data)
+
+
 def _no_previous_page(_number: int) -> bytes:
     return b""
 
