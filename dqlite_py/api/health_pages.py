@@ -73,6 +73,7 @@ class HealthPages:
         self.healthy_count = 0  # successful responses of /health since the start
         self.unhealthy_count = 0
         self.check_stats = HealthCheckStats()
+        self.startup_wait = ""  # why a member that has its data does not serve clients yet
 
     def pages_by_path(self) -> dict[str, PageHandler]:
         """Return a mapping from URL path, such as /health, to the function that serves it.
@@ -153,7 +154,7 @@ class HealthPages:
         return await _error_text(self._replica.read(lambda _session: None))
 
     async def _linearizable_read(self) -> str:
-        return await _error_text(self._replica.read_barrier())
+        return self.startup_wait or await _error_text(self._replica.read_barrier())
 
 
 def _range_error(problem: str) -> str:

@@ -14,6 +14,7 @@ from dqlite_py.backup import s3, segments, storage
 from dqlite_py.backup.destination import BackupDestination, confirmed_last_index, contradicts_log
 from dqlite_py.backup.history import fingerprint_in_log, mark_in_log
 from dqlite_py.backup.inventory import BackupLister, Timeline, segment_end_ms
+from dqlite_py.backup.retention import BASE_TRIGGER
 from dqlite_py.backup.sampler import SAMPLE_INTERVAL_S, CommitSampler
 from dqlite_py.backup.segment_builder import SegmentBuilder
 from dqlite_py.backup.segments import ArchiveSegment, SegmentBatch, TimePeriod
@@ -173,7 +174,19 @@ class LogArchiver:
         elif not self._standby.is_active:
             self._builder = None
         elif self._builder is None:
-            self._start_after(applied, None)
+            self._start_after(self._start_of_new_run(listing.timeline), None)
+
+    def _start_of_new_run(self, timeline: Timeline) -> int:
+        """Return the index after which to archive if no segment can be continued.
+
+        A timeline that begins with a base snapshot needs no second one while the log reaches it.
+        """
+        if not timeline.segments and timeline.snapshots and timeline.snapshots[-1].origin.trigger == BASE_TRIGGER:
+            index = timeline.snapshots[-1].origin.first_replay_index - 1
+            with suppress(LogCompacted):
+                self._replica.applied_entries_after(index, 1)
+                return index
+        return self._replica.applied_index
 
     async def _verify_same_history(self, listing: _ArchiveListing) -> bool:
         """Compare the backups with this member's log. Raises SnapshotRefused if they contradict it.

@@ -30,6 +30,11 @@ _SUFFIX: Final = ".claim"
 log = logging.getLogger(__name__)
 
 
+def is_claim_file(name: str) -> bool:
+    """Return whether a file in a destination is a claim."""
+    return name.startswith(".") and name.endswith(_SUFFIX)
+
+
 class UploadClaim:
     """One member's exclusive right to upload a snapshot. Methods raise SnapshotRefused."""
 
@@ -106,7 +111,7 @@ class UploadClaim:
         for (name, _), seen_s in self._first_seen_s.items():
             if now_s - seen_s < CLAIM_EXPIRY_S:
                 rivals.append(name)
-            elif name.startswith(self._prefix):
+            else:  # also that of an earlier timeline, which would delay every snapshot
                 await self._remove(name)
         return rivals
 

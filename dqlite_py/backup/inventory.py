@@ -123,6 +123,14 @@ class Timeline:
         ends = [segment.last_index for segment in self.segments]
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
+    def recoverable_index(self) -> int:
+        """Return the log index that a restore of the newest state reaches; 0 without a snapshot."""
+        if not self.snapshots:
+            return 0
+        base = self.snapshots[-1]
+        ends = (chain.last_index for chain in self.segment_chains() if chain.continues_snapshot(base))
+        return max(ends, default=base.origin.index)
+
     def has_conflicting_logs(self) -> bool:
         """Return whether this cluster's backups come from two conflicting Raft logs.
 

@@ -71,6 +71,30 @@ class SnapshotScheduler:
         self._due_s: float | None = None  # the scheduled time whose snapshot is still missing
         self._is_checked = False
         self._failures_in_a_row = 0
+        self._needs_first_base = self._is_only_writer = False
+        self.has_responded = asyncio.Event()  # the destination was listed and probed
+        self.has_failed = asyncio.Event()
+        self.has_snapshot = asyncio.Event()  # of this timeline, saved by any member
+
+    def request_first_base(self, *, is_only_writer: bool) -> None:
+        """Make ``run`` save a snapshot at once if the timeline has none.
+
+        The only writer of a destination needs no claim for it, and so does not wait for that of a killed server.
+        """
+        self._needs_first_base, self._is_only_writer = True, is_only_writer
+
+    async def save_unless_recoverable(self, index: int, *, stale: bool) -> None:
+        """Save a base snapshot unless a restore already reaches ``index``. Call this after ``run`` has ended.
+
+        It waits for no claim, whose holder may be stopping too. Raises the errors of ``SnapshotSaver.save``.
+        """
+        inventory, timeline = await self._list()
+        if inventory.is_forked(timeline.cluster_id) or contradicts_log(timeline, self._replica):
+            raise await self._destination.write_fork_marker(timeline.cluster_id)
+        if timeline.recoverable_index() < index:
+            await self._save_with_room(BASE_TRIGGER, inventory, stale=stale)
+            if not stale:  # pruning would wait for a quorum
+                await self._prune((await self._list())[0])
 
     async def run(self) -> None:
         """Run until cancelled. Failures are reported and retried, except for Fatal errors."""
@@ -97,6 +121,7 @@ class SnapshotScheduler:
 
     def _report(self, reason: str) -> None:
         self._failures_in_a_row += 1
+        self.has_failed.set()
         self._health.snapshot_failures += 1
         self._health.snapshot_error = reason
         log.error("cannot save a snapshot; retrying", extra={"folder": self._destination.location, "reason": reason})
@@ -140,6 +165,7 @@ class SnapshotScheduler:
                 await run_in_backup_thread(self._check)
             except SnapshotRefused as error:  # a bucket that refuses deletes still takes snapshots
                 check_failure = error
+            self.has_responded.set()
         claim = UploadClaim(self._destination, replica.cluster_id, replica.member_id, self._clock.now_s)
         try:
             has_saved = await self._save_if_needed(claim)
@@ -184,6 +210,9 @@ class SnapshotScheduler:
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
         timeline = inventory.timeline(self._replica.cluster_id)
         self._destination.record_newest_snapshot_stats(timeline, self._now_s())
+        if timeline.snapshots:
+            self._needs_first_base = self._is_only_writer = False
+            self.has_snapshot.set()
         return inventory, timeline
 
     def _trigger(self, timeline: Timeline) -> str:
@@ -195,7 +224,7 @@ class SnapshotScheduler:
             for snapshot in timeline.snapshots
         ):
             return SCHEDULE_TRIGGER
-        if self._lacks_early_base(timeline):
+        if self._needs_first_base or self._lacks_early_base(timeline):
             return BASE_TRIGGER
         if self._config.archive_interval_s:
             # A base must not precede the archive, so the archiver's first segment comes first.
@@ -219,6 +248,11 @@ class SnapshotScheduler:
                 await claim.release()
                 await self._save_stale(trigger, inventory)
                 raise SnapshotRefused(reason="this member cannot reach a quorum")
+            if self._is_only_writer:
+                await self._save_with_room(trigger, inventory)
+                if not (await self._list())[1].snapshots:
+                    raise SnapshotRefused(reason="the destination does not list the snapshot that was just saved")
+                return True
             if await claim.try_acquire(inventory):
                 break
         is_early = trigger == BASE_TRIGGER and self._lacks_early_base(timeline)
@@ -230,9 +264,9 @@ class SnapshotScheduler:
             raise SnapshotRefused(reason="the archived changes still have no base snapshot")
         return True
 
-    async def _save_with_room(self, trigger: str, inventory: BackupInventory) -> None:
+    async def _save_with_room(self, trigger: str, inventory: BackupInventory, *, stale: bool = False) -> None:
         async with self._reclaimer.room_for_snapshot():
-            await self._save(trigger, inventory, stale=False)
+            await self._save(trigger, inventory, stale=stale)
 
     async def _save_stale(self, trigger: str, inventory: BackupInventory) -> None:
         """Save a scheduled snapshot of this member's local state, marked as stale, because there is

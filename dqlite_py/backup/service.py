@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import Final
 
 from dqlite_py.backup.archiver import LogArchiver
@@ -15,11 +16,16 @@ from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.schedule import SnapshotScheduler
 from dqlite_py.backup.space import SpaceReclaimer
+from dqlite_py.backup.storage import PROBE_TIMEOUT_S, SnapshotRefused
 from dqlite_py.config import MemberConfig, SnapshotConfig
+from dqlite_py.errors import DqliteError, Fatal
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
 DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
+_FINAL_ATTEMPTS: Final = 3
+_FINAL_RETRY_S: Final = 1.0
+_FINAL_BARRIER_S: Final = 2.0  # the other members may be gone already
 
 log = logging.getLogger(__name__)
 
@@ -35,13 +41,21 @@ class BackupService:
         member: MemberConfig,
         clock: Clock,
         health: BackupHealth,
+        *,
+        auto_restores: bool = False,
+        is_founding: bool = False,
     ) -> None:
         """Set up the backup tasks for each configured destination, and add its status record to
         ``health``.
 
+        ``auto_restores`` is ``--auto-restore``. ``is_founding`` is true in the start that creates the cluster.
         Raises SnapshotRefused if the public keys for encryption are invalid.
         """
-        self._replica = replica
+        self._replica, self._saver = replica, saver
+        self._auto_restores, self._is_founding = auto_restores, is_founding
+        self.may_serve = asyncio.Event()  # no client may write before this is set
+        self._has_recipients = asyncio.Event()
+        self._maintaining: list[asyncio.Task[None]] = []  # the schedulers and the reclaimers
         self._sampler = CommitSampler(replica, health)
         self._schedulers: list[SnapshotScheduler] = []
         self._reclaimers: list[SpaceReclaimer] = []
@@ -72,16 +86,92 @@ class BackupService:
     async def run(self) -> None:
         """Run until cancelled. Raises only errors that must end the server."""
         await self._replica.wait_ready()
+        if not self._saves_base_first():
+            self.may_serve.set()
         await self._recipients.start()
+        self._has_recipients.set()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._recipients.run())
-            for scheduler, reclaimer in zip(self._schedulers, self._reclaimers, strict=True):
-                tasks.create_task(scheduler.run())
-                tasks.create_task(reclaimer.run())
+            primary, *mirrors = self._schedulers
+            self._maintaining.append(tasks.create_task(primary.run()))
+            if not self.may_serve.is_set():
+                await self._wait_for_first_base(primary)
+                self.may_serve.set()
+            if self._stopping.is_set():
+                return
+            self._maintaining += [tasks.create_task(mirror.run()) for mirror in mirrors]
+            self._maintaining += [tasks.create_task(reclaimer.run()) for reclaimer in self._reclaimers]
             for archiver, location in zip(self._archivers, self._places, strict=False):
                 self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:
                 tasks.create_task(self._sampler.run())
+
+    def _is_sole_voter(self) -> bool:
+        return [one.id for one in self._replica.members() if not one.is_learner] == [self._replica.member_id]
+
+    def _saves_base_first(self) -> bool:
+        """Return whether this may be the start of a timeline that later restores depend on."""
+        if self._auto_restores and self._is_founding:
+            return True
+        return (self._auto_restores or bool(self._replica.branch_origin[0])) and self._is_sole_voter()
+
+    async def _wait_for_first_base(self, scheduler: SnapshotScheduler) -> None:
+        """Wait until the timeline has a snapshot.
+
+        Only a cluster that ``--auto-restore`` has just created waits for a destination that fails.
+        Any other has lasting storage or an operator, and must be able to start during an outage.
+        """
+        scheduler.request_first_base(is_only_writer=self._auto_restores and self._is_sole_voter())
+        if self._auto_restores and self._is_founding:
+            await scheduler.has_snapshot.wait()
+            return
+        outcomes = scheduler.has_snapshot, scheduler.has_failed
+        if await _wait_for_any(*outcomes, scheduler.has_responded, timeout_s=PROBE_TIMEOUT_S):
+            await _wait_for_any(*outcomes)
+        if not scheduler.has_snapshot.is_set():
+            fields = {"folder": self._places[0], "remedy": "repair the destination; `dqlite-py status` shows its state"}
+            log.warning("serving clients although this cluster may have no snapshot yet", extra=fields)
+
+    async def save_everything(self) -> None:
+        """At an orderly stop, make every applied write restorable from each destination, however long that takes.
+
+        Raises SnapshotRefused if that fails for any of them.
+        """
+        if not await _wait_for_any(self._has_recipients, timeout_s=PROBE_TIMEOUT_S):
+            raise SnapshotRefused(reason="the server had not finished loading its data")
+        # After a crash, only a barrier reveals that the end of the log is committed.
+        is_current = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if self._is_sole_voter() else _FINAL_BARRIER_S):
+                is_current = await self._saver.try_read_barrier()
+        await self._replica.wait_applied(self._replica.last_commit[0])
+        index = self._replica.applied_index
+        self._stopping.set()
+        for task in self._maintaining:
+            task.cancel()
+        await asyncio.wait(self._maintaining)
+        saving = (self._save_through(number, index, stale=not is_current) for number in range(len(self._places)))
+        if failures := [failure for failure in await asyncio.gather(*saving) if failure]:
+            raise SnapshotRefused(reason="; ".join(failures))
+
+    async def _save_through(self, number: int, index: int, *, stale: bool) -> str:
+        """Make one destination restorable through ``index``. Return why that failed, or an empty string."""
+        location, failure = self._places[number], ""
+        if archiving := [task for task, place in self._archiving.items() if place == location]:
+            await asyncio.wait(archiving)
+        for attempt in range(_FINAL_ATTEMPTS):
+            await asyncio.sleep(attempt * _FINAL_RETRY_S)
+            if self._archivers and self._archivers[number].archived_index < index:
+                await self._archivers[number].run(self._stopping)
+            try:
+                await self._schedulers[number].save_unless_recoverable(index, stale=stale)
+            except Fatal:
+                raise
+            except DqliteError as error:
+                failure = f"{location}: {error}"
+            else:
+                return ""
+        return failure
 
     async def flush(self, timeout_s: float) -> None:
         """Archive the last changes at an orderly stop, and give up after ``timeout_s``."""
@@ -95,3 +185,14 @@ class BackupService:
 
     def _retain_log(self) -> None:
         self._replica.retain_log_after(min(a.archived_index for a in self._archivers))
+
+
+async def _wait_for_any(*events: asyncio.Event, timeout_s: float | None = None) -> bool:
+    """Wait until one of ``events`` is set. Return False if the time runs out first."""
+    waiting = [asyncio.ensure_future(event.wait()) for event in events]
+    try:
+        done, _ = await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in waiting:
+            task.cancel()
+    return bool(done)

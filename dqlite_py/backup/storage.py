@@ -155,7 +155,7 @@ def remove_unfinished_writes(location: str, is_own: Callable[[str], bool]) -> li
     leftovers = [
         (name, final)
         for name in sorted(names)
-        if (final := _final_name(name, names)) and is_own(final.removesuffix(SIDECAR_SUFFIX))
+        if (final := final_name(name, names)) and is_own(final.removesuffix(SIDECAR_SUFFIX))
     ]
     with _using_directory(location, "delete incomplete files in"):
         if not s3.is_s3_url(location):
@@ -168,7 +168,7 @@ def remove_unfinished_writes(location: str, is_own: Callable[[str], bool]) -> li
     return sorted({final for _, final in leftovers} | {name for name, _ in uploads})
 
 
-def _final_name(name: str, names: set[str]) -> str:
+def final_name(name: str, names: set[str]) -> str:
     """If ``name`` is left over from an interrupted write, return the name of the file that was
     being written.
 

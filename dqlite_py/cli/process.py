@@ -25,6 +25,7 @@ from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
+from dqlite_py.server.final_backup import FinalBackup
 from dqlite_py.server.server import ARCHIVE_FLUSH_DEADLINE_S, HostProgram, Server
 from dqlite_py.server.server import run_server as serve_until_stopped
 from dqlite_py.server.startup import join_as_witness, reset_cluster
@@ -136,7 +137,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
         process.notify_systemd_forever(),
         memory.trim_heap_periodically(),
         memory.collect_garbage_periodically(),
-        _exit_despite_statements(process.stop),
+        _exit_despite_statements(process.stop, process.host.final_backup),
         TENANT_THROTTLE.monitor_loop_lag(
             config.limits.sql_min_cpu_percent / 100, process.revision_and_range_request_count
         ),
@@ -152,7 +153,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
             task.cancel()
 
 
-async def _exit_despite_statements(stop: asyncio.Event) -> None:
+async def _exit_despite_statements(stop: asyncio.Event, final_backup: FinalBackup) -> None:
     """Force the process to exit if a running SQL statement blocks the server's shutdown.
 
     The statement gets a short grace period after the event ``stop`` is set. SQLite cannot interrupt
@@ -160,7 +161,8 @@ async def _exit_despite_statements(stop: asyncio.Event) -> None:
     """
     await stop.wait()
     await asyncio.sleep(ARCHIVE_FLUSH_DEADLINE_S + STATEMENT_EXIT_GRACE_S)
-    _exit_if_statement_runs(0)
+    await final_backup.wait()
+    _exit_if_statement_runs(1 if final_backup.failure else 0, str(final_backup.failure or ""))
 
 
 def _exit_if_statement_runs(code: int, reason: str = "") -> None:

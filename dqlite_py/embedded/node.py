@@ -120,10 +120,11 @@ class Node:
         """Transfer leadership and stop the member. Acknowledged writes are preserved.
 
         Calls in flight on other threads are cancelled. Does nothing if the member is not running.
-        Raises TimeoutError if it has not stopped after 15 seconds.
+        Raises TimeoutError if it has not stopped after 15 seconds. With ``auto_restore``, it instead
+        waits until the backups have every write, and raises an error if they cannot be saved.
         """
         member, self._member = self._member, None
-        if member is not None and not member.stop(STOP_TIMEOUT_S):
+        if member is not None and not member.stop(None if self._config.join.auto_restore else STOP_TIMEOUT_S):
             raise TimeoutError(f"the node did not stop within {STOP_TIMEOUT_S:g} s")
         self._raise_failure()
 

@@ -76,7 +76,7 @@ class MemberThread:
         """
         self._thread.start()
 
-    def stop(self, timeout_s: float) -> bool:
+    def stop(self, timeout_s: float | None) -> bool:
         """Cancel all calls and stop the member. Return whether its thread has exited in time.
 
         In a forked child this does nothing, because the member belongs to the parent.

@@ -173,6 +173,7 @@ class ServerPorts:
         self._dispatcher = CallInstrumentation(self._routes.values(), _call_failed, config.observability)
         ca_pem = bytes if security.client_ca is None else security.client_ca.pem
         pages = HealthPages(replica, machine, metrics.render_exposition, ca_pem, as_read_replica=config.join.replica)
+        self.health_pages = pages
         status_sources = StatusDependencies(
             replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher, config.serving.cluster_name
         )

@@ -6,9 +6,9 @@ import logging
 import os
 from dataclasses import replace
 
-from dqlite_py.backup import s3, storage
+from dqlite_py.backup import claims, s3, snapshot_names, storage
 from dqlite_py.backup.encryption import AgeIdentities, load_identities
-from dqlite_py.backup.inventory import BackupInventory, BackupLister
+from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
 from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline, parse_time
@@ -62,14 +62,20 @@ def find_newest_backup(config: ServerConfig) -> RestoreSource | None:
 
 def _is_empty(inventory: BackupInventory) -> bool:
     has_backups = inventory.timelines or inventory.unreadable
-    return not has_backups and all(storage.is_probe_file(name) for name, _ in inventory.other_files)
+    return not has_backups and all(_is_leftover(name) for name, _ in inventory.other_files)
+
+
+def _is_leftover(name: str) -> bool:
+    """Return whether a server that was killed before it completed its first snapshot leaves such a file."""
+    is_unfinished_base = storage.final_name(name, set()).startswith(f"{snapshot_names.BASE_PREFIX}-")
+    return is_unfinished_base or storage.is_probe_file(name) or claims.is_claim_file(name)
 
 
 def _newest_target(inventory: BackupInventory) -> RecoveryTarget:
     """Return the target for the newest state that a destination can restore.
 
-    A cluster that is lost right after its restore leaves archived changes, but no snapshot on which
-    to replay them. Its timeline is passed over, so that the next start needs no operator.
+    A timeline may have archived changes but no snapshot on which to replay them, for example if
+    release 0.4.0 wrote it. It is passed over, so that the next start needs no operator.
     """
     if inventory.unreadable:  # one of these may be that timeline's snapshot
         return RecoveryTarget()
@@ -79,10 +85,18 @@ def _newest_target(inventory: BackupInventory) -> RecoveryTarget:
             reason=f"{inventory.location} is not empty, but has no snapshot. Check the location; to create an empty "
             "cluster, use an empty one"
         )
-    newest = choose_timeline(replace(inventory, timelines=usable), RecoveryTarget())
+    ends = {cluster_id: one for cluster_id, one in usable.items() if not _is_continued(one, inventory)}
+    newest = choose_timeline(replace(inventory, timelines=ends or usable), RecoveryTarget())
     for cluster_id in inventory.timelines.keys() - usable.keys():
         log.warning("cannot restore archived changes that have no snapshot", extra={"timeline": f"{cluster_id:x}"})
     return RecoveryTarget(timeline=newest.cluster_id)
+
+
+def _is_continued(timeline: Timeline, inventory: BackupInventory) -> bool:
+    """Return whether another timeline began with all of this one. Unlike their times, this needs no clock."""
+    branches = (one.parent_and_branch_index for one in inventory.timelines.values())
+    is_inherited = any(parent == timeline.cluster_id and index >= timeline.last_index for parent, index in branches)
+    return is_inherited and not inventory.is_forked(timeline.cluster_id)
 
 
 def _identities(config: ServerConfig) -> AgeIdentities:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from random import SystemRandom
 from typing import Any
@@ -20,12 +20,14 @@ from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
+from dqlite_py.journal.datadir import DataDir
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Disk
 from dqlite_py.server.extension_files import load_extensions
+from dqlite_py.server.final_backup import FinalBackup
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.ports import ServerPorts
 from dqlite_py.server.root_user import ensure_authentication
@@ -51,6 +53,8 @@ PUBLISH_RETRY_S = 0.1
 ADDRESS_PUBLISH_RETRY_S = 5.0
 NOT_READY_LOG_INTERVAL_S = 3.0  # shorter waits are normal during a start or an election
 MEMBER_REMOVED_MESSAGE = "the member has been permanently removed from the cluster"
+FIRST_BACKUP_WAIT = "waiting for the first snapshot of this cluster, without which no write could be restored"
+FIRST_BACKUP_REMEDY = "wait; if the log shows that the snapshot fails, repair the backup destination"
 REMOVED_DATA_SUFFIX = ".removed"
 
 
@@ -65,6 +69,7 @@ class HostProgram:
     on_serving: Callable[[Server], None]  # called when the client port is open
     on_ready: Callable[[], None] = lambda: None  # called when the member is also a voter or a read replica
     direct_readers: int = 0  # see ``ReplicaLimits``
+    final_backup: FinalBackup = field(default_factory=FinalBackup)  # a host that forces an exit waits for it
 
 
 async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgram) -> int:
@@ -73,9 +78,12 @@ async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgra
     On shutdown the server transfers leadership and gives running calls a grace period; no data is
     lost. Signals, resource limits and other process-wide state belong to ``host``. Raises
     StartRefused or InvalidSetting if the server cannot start, and Fatal if it must not continue.
+    With ``--auto-restore``, a stop raises SnapshotRefused unless the backups have every write.
     """
     counters = ServerCounters()
     disk = SyncTimingDisk(f"{config.member.data_dir}/raft", counters.wal_fsync_s.observe)
+    if config.join.auto_restore and DataDir.has_identity(disk, config.member.data_dir):
+        host.final_backup.require()  # an earlier process may have left writes that are not archived
     serving = asyncio.ensure_future(_build_and_run(config, disk, counters, stop, host))
     stopping = asyncio.ensure_future(stop.wait())
     try:
@@ -83,10 +91,16 @@ async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgra
         if not serving.done():
             # Joining or replaying the log may take long and does not check ``stop``.
             await asyncio.wait([serving], timeout=STOP_TIMEOUT_S)
+        if not serving.done() and host.final_backup.has_begun:
+            await host.final_backup.wait()
+            await asyncio.wait([serving], timeout=STOP_TIMEOUT_S)
         if not serving.done():
             serving.cancel()
             await asyncio.wait([serving])
-        return 0 if serving.cancelled() else serving.result()
+        code = 0 if serving.cancelled() else serving.result()
+        if host.final_backup.failure is not None:
+            raise host.final_backup.failure
+        return code
     finally:
         stopping.cancel()
 
@@ -262,19 +276,15 @@ class Server:
             if opened.done():
                 opened.result()
                 await self.services.run_initial_corruption_check()
+                if self.config.join.auto_restore:
+                    self.host.final_backup.require()
                 await self.ports.open_for_clients(tasks)
                 self.host.on_serving(self)
                 waiting.append(tasks.create_task(self._publish()))
                 await asyncio.wait([stopping, removed], return_when=asyncio.FIRST_COMPLETED)
-            flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
             if removed.done():
                 await self.recorder.record(is_removed=True)
-            if stopping.done():
-                await self._transfer_leadership()
-            self._watch_task.cancel()  # ends the watch streams, which outlast the grace period
-            self.services.feeds.stop()  # ends the change feeds, for the same reason
-            await self.ports.close(STOP_GRACE_S)
-            await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
+            await self._shut_down(is_removed=removed.done())
             if removed.done():
                 raise MemberRemoved(reason=self._removed_message())
             return 0
@@ -282,9 +292,30 @@ class Server:
             for future in waiting:
                 future.cancel()
 
+    async def _shut_down(self, *, is_removed: bool) -> None:
+        """Disconnect the clients, and bring the backups up to date."""
+        if self.host.final_backup.is_required and not is_removed:
+            with self.host.final_backup.saving():
+                await self._stop_serving()
+                await self.services.save_final_backup()
+        else:
+            flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
+            await self._stop_serving(is_removed=is_removed)
+            await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
+
+    async def _stop_serving(self, *, is_removed: bool = False) -> None:
+        if not is_removed:
+            await self._transfer_leadership()
+        self._watch_task.cancel()  # ends the watch streams, which outlast the grace period
+        self.services.feeds.stop()  # ends the change feeds, for the same reason
+        await self.ports.close(STOP_GRACE_S)
+
     async def _prepare_for_clients(self) -> None:
-        """Wait until the data is loaded and, with ``--root-password-file``, authentication is enabled."""
+        """Wait until the data is loaded and restorable, and ``--root-password-file`` has enabled authentication."""
         await self.replica.wait_ready()
+        self.ports.health_pages.startup_wait = FIRST_BACKUP_WAIT
+        await self.services.wait_for_first_backup()
+        self.ports.health_pages.startup_wait = ""
         if password := self.config.authentication.root_password:
             await ensure_authentication(self.services.auth_service, password)
 
@@ -371,9 +402,12 @@ class Server:
         while True:
             await asyncio.sleep(NOT_READY_LOG_INTERVAL_S)
             wait = self.replica.why_not_ready()
-            if wait != logged:
-                log.warning("not ready", extra={"reason": wait.reason, "remedy": wait.remedy})
-                logged = wait
+            fields = {"reason": wait.reason, "remedy": wait.remedy}
+            if self.ports.health_pages.startup_wait and self.replica.leader_id:
+                fields = {"reason": FIRST_BACKUP_WAIT, "remedy": FIRST_BACKUP_REMEDY}
+            if fields != logged:
+                log.warning("not ready", extra=fields)
+                logged = fields
 
     def _removed_message(self) -> str:
         directory, can_rejoin = self.config.member.data_dir, not may_create_cluster_alone(self.config)

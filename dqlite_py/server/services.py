@@ -102,7 +102,7 @@ class ServerServices:
         self._serve_members(membership)
         self._serve_databases()
         self._serve_webhooks()
-        self._serve_admin(membership.tls.renewal.expiry_monitor)
+        self._serve_admin(membership.tls.renewal.expiry_monitor, is_founding=membership.is_founding)
 
     def guarded_routes(self) -> dict[str, Route]:
         """Return the route table for clients, in which every handler first checks authentication
@@ -231,7 +231,11 @@ class ServerServices:
             random_bytes=random_bytes,
         )
         self._routes += [*cluster.routes(replica, self._headers), *join.join_routes(joins)]
-        self.background_tasks.append(LearnerPromoter(replica).run)
+        self.background_tasks.append(partial(self._promote_learners, LearnerPromoter(replica)))
+
+    async def _promote_learners(self, promoter: LearnerPromoter) -> None:
+        await self.wait_for_first_backup()  # a new voter would accept writes
+        await promoter.run()
 
     def _serve_databases(self) -> None:
         """Build the SQL service, which serves user databases and queries over the etcd keyspace."""
@@ -261,7 +265,7 @@ class ServerServices:
         self._routes += webhooks.routes(self.webhooks)
         self.background_tasks.append(self.webhooks.run)
 
-    def _serve_admin(self, dates: ExpiryMonitor) -> None:
+    def _serve_admin(self, dates: ExpiryMonitor, *, is_founding: bool) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
         saver = SnapshotSaver(self._replica, PRODUCT_VERSION)
@@ -282,8 +286,27 @@ class ServerServices:
             # Imported late to keep the start fast.
             from dqlite_py.backup.service import BackupService
 
-            self._backup = BackupService(self._replica, saver, plan, own, clock, self.backups)
+            self._backup = BackupService(
+                self._replica,
+                saver,
+                plan,
+                own,
+                clock,
+                self.backups,
+                auto_restores=self._config.join.auto_restore,
+                is_founding=is_founding,
+            )
             self.background_tasks.append(self._backup.run)
+
+    async def wait_for_first_backup(self) -> None:
+        """Wait until a restored cluster is restorable itself; see "Automatic restore" in backup/DESIGN.md."""
+        if self._backup is not None:
+            await self._backup.may_serve.wait()
+
+    async def save_final_backup(self) -> None:
+        """Like ``flush_backups``, but without a time limit. Raises SnapshotRefused if a backup lacks a write."""
+        if self._backup is not None:
+            await self._backup.save_everything()
 
     async def flush_backups(self, timeout_s: float) -> None:
         """Write the latest committed changes to the backup archive, if there is one.

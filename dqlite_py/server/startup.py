@@ -46,6 +46,7 @@ class MemberStartupResult:
     tls: ServerTls
     origin: ClusterOrigin | None  # how the cluster was created, if this member knows
     former_cluster_ids: frozenset[int] = frozenset()  # this cluster's ids before its resets
+    is_founding: bool = False  # this start created the cluster, alone or with other servers
 
 
 async def open_or_join_cluster(
@@ -91,11 +92,13 @@ async def open_or_join_cluster(
         if mode is StartMode.RESUME:
             token = _stored_token(datadir)
             await _resume(config, datadir, disk, token, security)
-            origin = initial_state.load_origin(datadir)
+            origin, is_founding = initial_state.load_origin(datadir), False
         else:
             state = await _first_start(config, datadir, disk, security, mode, stop)
-            token, origin = state.token, state.origin
-        return MemberStartupResult(datadir, token, mode, security, origin, resets.former_cluster_ids(datadir))
+            token, origin, is_founding = state.token, state.origin, bool(state.manifest.index)
+        return MemberStartupResult(
+            datadir, token, mode, security, origin, resets.former_cluster_ids(datadir), is_founding
+        )
     except BaseException as error:
         # Another process may have created or joined a cluster here since ``is_new`` was set.
         is_empty = is_new and datadir.identity is None and not initial_state.has_bootstrap_files(datadir)
