@@ -67,8 +67,9 @@ def _is_empty(inventory: BackupInventory) -> bool:
 
 def _is_leftover(name: str) -> bool:
     """Return whether a server that was killed before it completed its first snapshot leaves such a file."""
-    is_unfinished_base = storage.final_name(name, set()).startswith(f"{snapshot_names.BASE_PREFIX}-")
-    return is_unfinished_base or storage.is_probe_file(name) or claims.is_claim_file(name)
+    final_name = storage.final_name(name, set())
+    is_unfinished_base = final_name.startswith(f"{snapshot_names.BASE_PREFIX}-")
+    return is_unfinished_base or storage.is_probe_file(name) or claims.is_claim_file(final_name or name)
 
 
 def _newest_target(inventory: BackupInventory) -> RecoveryTarget:

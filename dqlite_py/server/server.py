@@ -276,7 +276,7 @@ class Server:
             if opened.done():
                 opened.result()
                 await self.services.run_initial_corruption_check()
-                if self.config.join.auto_restore:
+                if self._may_lose_data_directory:
                     self.host.final_backup.require()
                 await self.ports.open_for_clients(tasks)
                 self.host.on_serving(self)
@@ -291,6 +291,12 @@ class Server:
         finally:
             for future in waiting:
                 future.cancel()
+
+    @property
+    def _may_lose_data_directory(self) -> bool:
+        """Whether the next start may be a restore. A container uses ``--restore`` once to choose a timeline."""
+        join, archives = self.config.join, bool(self.config.snapshots.archive_interval_s)
+        return join.auto_restore or (bool(join.restore) and self.membership.is_founding and archives)
 
     async def _shut_down(self, *, is_removed: bool) -> None:
         """Disconnect the clients, and bring the backups up to date."""

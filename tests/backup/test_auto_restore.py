@@ -14,7 +14,7 @@ from dqlite_py.errors import InvalidSetting
 from dqlite_py.server.restore_source import find_newest_backup
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
-from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
 from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
 from tests.kit.requirements import MOUNTS, Requirement, requires
@@ -63,8 +63,18 @@ def test_a_misspelled_variable_is_refused() -> None:
         load({}, {"DQLITE_PY_AUTO_RESTOR": "true"}, {})
 
 
-def test_a_destination_with_only_an_abandoned_probe_is_empty(tmp_path: Path) -> None:
-    (tmp_path / "dqlite-py-probe-0123456789abcdef.part").touch()
+@pytest.mark.parametrize(
+    "name",
+    [
+        "dqlite-py-probe-0123456789abcdef.part",
+        "base-n1-17.zip.part",
+        "base-n1-17.zip.age.json",
+        ".a-b+n1.claim",
+        ".a-b+n1.claim.part",
+    ],
+)
+def test_a_destination_with_only_the_leftovers_of_a_killed_first_start_is_empty(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).touch()
     assert find_newest_backup(load({**SETTINGS, "snapshot-dir": str(tmp_path)}, {}, {})) is None
 
 
@@ -89,7 +99,6 @@ def test_each_start_without_data_continues_with_the_last_writes(tmp_path: Path) 
         for start in range(3):
             bring_up(server)
             assert len(server.client.prefix(b"start").kvs) == start
-            wait_for_snapshot(server, tmp_path)
             server.client.put(b"start%d" % start, b"")
             stop_and_lose_data(server)
 
@@ -127,8 +136,6 @@ def test_three_servers_without_data_restore_one_cluster(tmp_path: Path) -> None:
     with Cluster(BootstrappingDqlite(), options=options(tmp_path)) as cluster:
         first = cluster.start().members[0]
         first.client.put(b"k", b"v")
-        cluster.wait_same_revision()
-        wait_for_snapshot(first, tmp_path)
         stop_and_lose_data(*cluster.members)
         bring_up(*cluster.members)
         assert [one.client.get(b"k") for one in cluster.members] == [b"v"] * 3
@@ -200,8 +207,6 @@ def test_a_bucket_must_be_reachable_and_is_restored_with_a_key(tmp_path: Path) -
             server.start(wait=False, command=[*server.command, "--snapshot-dir=s3://missing/edge"])
             assert "s3://missing/edge" in refusal_of(server)
             bring_up(server)
-            listing = [*Dqlite.program, "snapshot", "list", "--dir", place]
-            eventually(lambda: ".zip.age" in run(listing, env=server.environment).stdout, "a snapshot", WITHIN_S)
             revision = server.client.put(b"k", b"v").header.revision
             stop_and_lose_data(server)
             bring_up(server)

@@ -1,0 +1,208 @@
+"""After a stop with exit code 0, the next ``--auto-restore`` has every acknowledged write."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import dqlite_py
+from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.backup.manifest import SnapshotOrigin
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.targets import RecoveryTarget
+from dqlite_py.config import load
+from dqlite_py.server.restore_source import find_newest_backup
+from harness.bucket import BUCKET, BucketServer, why_no_bucket
+from harness.ports import free_ports
+from harness.processes import Cluster, ServerProcess, run
+from harness.products import Dqlite, Options
+from tests.backup.fake_member import NOON_S, write_empty_snapshot
+from tests.backup.test_auto_restore import SETTINGS, options, stop_and_lose_data
+from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
+from tests.kit.requirements import MOUNTS, Requirement, requires
+
+pytestmark = pytest.mark.dqlite_only
+RARELY = "--snapshot-changes=1h"  # so that all writes are still unarchived at the stop
+PLANS = pytest.mark.parametrize("plan", [RARELY, "--snapshot-schedule=@yearly"], ids=["changes", "schedule"])
+
+
+@pytest.fixture
+def backups(tmp_path: Path) -> Path:
+    (tmp_path / "backups").mkdir()
+    return tmp_path / "backups"
+
+
+@pytest.fixture
+def server(backups: Path) -> Iterator[ServerProcess]:
+    with Cluster(Dqlite(), size=1, options=options(backups, RARELY)) as cluster:
+        yield cluster.members[0]
+
+
+def keys_of(server: ServerProcess) -> list[bytes]:
+    server.hang_up()
+    return [one.key for one in server.client.prefix(b"k").kvs]
+
+
+def has_snapshot(server: ServerProcess, backups: Path) -> bool:
+    server.hang_up()
+    return bool(BackupLister(str(backups)).list().timeline(server.client.status().header.cluster_id).snapshots)
+
+
+def live_many_lives(server: ServerProcess, random: Random, lives: int) -> None:
+    """Start, write and end a server at random. Only the loss of a killed server's disk may lose the newest keys."""
+    written: list[bytes] = []
+    safe_count = 0
+    for life in range(lives):
+        if not server.address.data_dir.exists() and random.random() < 0.5:
+            server.start(wait=False)
+            server.wait_log(b"created a cluster", WITHIN_S)
+            server.kill_after(random.uniform(0, 0.3))
+            if random.random() < 0.7:
+                shutil.rmtree(server.address.directory)
+        bring_up(server)
+        found = keys_of(server)
+        assert found == written[: max(safe_count, len(found))]
+        written = [*found, *(b"k%03d-%d" % (life, number) for number in range(random.randrange(4)))]
+        for key in written[len(found) :]:
+            server.client.put(key, random.randbytes(20_000))
+        if random.random() < 0.7:
+            assert server.terminate(WITHIN_S) == 0
+            safe_count = len(written)
+        else:
+            server.kill()
+        if random.random() < 0.8:
+            shutil.rmtree(server.address.directory)
+
+
+@pytest.mark.process
+@PLANS
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+def test_short_runs_and_kills_lose_no_write_from_before_a_clean_stop(plan: str, seed: int, backups: Path) -> None:
+    flags = "--auto-restore", f"--snapshot-dir={backups}", "--snapshot-retention=1", plan
+    with Cluster(Dqlite(), size=1, options=Options(extra=flags)) as cluster:
+        live_many_lives(cluster.members[0], Random(seed), 7)
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_short_runs_and_kills_lose_no_write_in_an_encrypted_bucket(tmp_path: Path) -> None:
+    requires(Requirement("s3-server", why_no_bucket))
+    from pyrage import x25519
+
+    key = x25519.Identity.generate()
+    (tmp_path / "key").write_text(str(key))
+    more = RARELY, f"--snapshot-recipients={key.to_public()}", f"--restore-identity={tmp_path}/key"
+    bucket = BucketServer(tmp_path / "s3", free_ports())
+    with bucket, Cluster(Dqlite(), size=1, options=options(f"s3://{BUCKET}/edge", *more)) as cluster:
+        cluster.members[0].environment = bucket.environment()
+        live_many_lives(cluster.members[0], Random(1), 7)
+
+
+@pytest.mark.process
+@PLANS
+def test_three_servers_that_stop_together_after_a_leader_change_lose_no_write(plan: str, backups: Path) -> None:
+    flags = "--auto-restore", f"--snapshot-dir={backups}", plan
+    with Cluster(BootstrappingDqlite(), options=Options(extra=flags)) as cluster:
+        for life, writer in enumerate(cluster.members):
+            bring_up(*cluster.members)
+            assert [len(keys_of(one)) for one in cluster.members] == [life] * 3
+            cluster.move_leader_to(cluster.members[1])
+            writer.client.put(b"k%d" % life, b"")
+            for one in cluster.members:
+                assert one.process is not None
+                one.process.terminate()
+            for one in cluster.members:
+                assert one.wait_exit(WITHIN_S) == 0
+                shutil.rmtree(one.address.directory)
+
+
+@pytest.mark.process
+def test_a_stop_without_the_destination_fails_and_a_later_one_saves_the_writes(
+    server: ServerProcess, backups: Path
+) -> None:
+    bring_up(server)
+    away = backups.rename(backups.with_name("away"))
+    backups.touch()
+    server.client.put(b"k", b"")
+    server.terminate(WITHIN_S)
+    assert str(backups) in refusal_of(server)
+    bring_up(server)  # a server with data starts during the outage
+    backups.unlink()
+    away.rename(backups)
+    stop_and_lose_data(server)
+    bring_up(server)
+    assert keys_of(server) == [b"k"]
+
+
+@pytest.mark.process
+def test_a_stop_replaces_a_base_snapshot_that_was_deleted(server: ServerProcess, backups: Path) -> None:
+    bring_up(server)
+    server.client.put(b"k", b"")
+    (base,) = backups.glob("*.zip")
+    base.unlink()
+    stop_and_lose_data(server)
+    bring_up(server)
+    assert keys_of(server) == [b"k"]
+
+
+@pytest.mark.process
+def test_timelines_from_a_reset_and_a_manual_restore_begin_with_a_snapshot(
+    server: ServerProcess, backups: Path
+) -> None:
+    manual = [word for word in server.command if word != "--auto-restore"]
+    bring_up(server)
+    assert server.terminate() == 0
+    for key, flag in ((b"k1", "--force-new-cluster"), (b"k2", f"--restore={backups}")):
+        bring_up(server, command=[*manual, flag])
+        assert has_snapshot(server, backups)
+        server.client.put(key, b"")
+        stop_and_lose_data(server)
+    bring_up(server)
+    assert keys_of(server) == [b"k1", b"k2"]
+
+
+@pytest.mark.process
+@pytest.mark.requires(MOUNTS)
+def test_a_new_cluster_serves_no_client_until_its_destination_has_room(server: ServerProcess, backups: Path) -> None:
+    on_small_disk = f'mount -t tmpfs -o size=1m tmpfs {backups} && exec "$@"'
+    server.launcher = "unshare", "--mount", "sh", "-c", on_small_disk, "sh"
+    server.start(wait=False)
+    server.wait_log(b"not ready", WITHIN_S)
+    with socket.socket() as client:
+        assert client.connect_ex(("127.0.0.1", server.address.client_port))
+    with closing(HTTPConnection("127.0.0.1", server.address.metrics_port)) as probe:
+        probe.request("GET", "/readyz")
+        assert probe.getresponse().status == 503
+    assert not run(["nsenter", "-m", f"-t{server.pid}", "mount", "-o", "remount,size=99m", str(backups)]).returncode
+    server.wait_ready(WITHIN_S)
+
+
+@pytest.mark.process
+def test_an_embedded_node_reports_a_stop_that_could_not_save_its_writes(tmp_path: Path, backups: Path) -> None:
+    ports = free_ports()
+    urls = {f"listen_{kind}_urls": f"http://127.0.0.1:{next(ports)}" for kind in ("client", "peer", "metrics")}
+    settings = {"auto_restore": True, "snapshot_dir": str(backups), "snapshot_schedule": "@yearly", **urls}
+    node = dqlite_py.Node(str(tmp_path / "data"), **settings).start()
+    backups.rename(tmp_path / "away")
+    backups.touch()
+    with pytest.raises(SnapshotRefused, match=str(backups)):
+        node.stop()
+
+
+def test_the_last_of_a_chain_of_restores_is_chosen_although_the_clocks_went_back(backups: Path) -> None:
+    for number in (1, 2, 3):
+        unix_s = NOON_S - 3600 * number
+        origin = SnapshotOrigin(
+            "", number, 10 * number, 1, unix_s, parent_cluster_id=number - 1, branch_index=10 * (number - 1)
+        )
+        write_empty_snapshot(backups / f"base-n1-{unix_s:.0f}.zip", origin)
+    source = find_newest_backup(load({**SETTINGS, "snapshot-dir": str(backups)}, {}, {}))
+    assert source is not None
+    assert source.target == RecoveryTarget(timeline=3)
