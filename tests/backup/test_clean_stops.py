@@ -9,6 +9,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
+from subprocess import TimeoutExpired
 
 import pytest
 
@@ -19,9 +20,11 @@ from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.config import load
 from dqlite_py.server.restore_source import find_newest_backup
+from dqlite_py.version import RELEASE
+from harness import released
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
-from harness.processes import Cluster, ServerProcess, run
+from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
 from tests.backup.fake_member import NOON_S, write_empty_snapshot
 from tests.backup.test_auto_restore import SETTINGS, options, stop_and_lose_data
@@ -153,19 +156,55 @@ def test_a_stop_replaces_a_base_snapshot_that_was_deleted(server: ServerProcess,
 
 
 @pytest.mark.process
-def test_timelines_from_a_reset_and_a_manual_restore_begin_with_a_snapshot(
-    server: ServerProcess, backups: Path
-) -> None:
-    manual = [word for word in server.command if word != "--auto-restore"]
-    bring_up(server)
-    assert server.terminate() == 0
-    for key, flag in ((b"k1", "--force-new-cluster"), (b"k2", f"--restore={backups}")):
-        bring_up(server, command=[*manual, flag])
-        assert has_snapshot(server, backups)
-        server.client.put(key, b"")
+def test_timelines_from_a_reset_and_a_manual_restore_begin_with_a_snapshot(backups: Path) -> None:
+    with Cluster(Dqlite(), size=2, options=Options(extra=(f"--snapshot-dir={backups}", RARELY))) as cluster:
+        server, lost = cluster.start().members
+        lost.kill()
+        assert server.terminate() == 0
+        for key, flag in ((b"k1", "--force-new-cluster"), (b"k2", f"--restore={backups}")):
+            bring_up(server, command=[*server.command, flag])
+            assert has_snapshot(server, backups)
+            server.client.put(key, b"")
+            stop_and_lose_data(server)
+        bring_up(server, command=[*server.command, "--auto-restore"])
+        assert keys_of(server) == [b"k1", b"k2"]
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_a_stop_outlasts_a_slow_bucket_with_a_large_backlog(tmp_path: Path) -> None:
+    requires(Requirement("s3-server", why_no_bucket))
+    bucket = BucketServer(tmp_path / "s3", free_ports())
+    with bucket, Cluster(Dqlite(), size=1, options=options(f"s3://{BUCKET}/edge", RARELY)) as cluster:
+        (server,) = cluster.members
+        server.environment = bucket.environment()
+        bring_up(server)
+        bucket.pause()
+        for number in range(400):  # more than the log retains for the archiver
+            server.client.put(b"k%d" % number, Random(number).randbytes(1 << 20))
+        with pytest.raises(TimeoutExpired):
+            server.terminate(10)
+        bucket.resume()
+        assert server.wait_exit(300) == 0
+        shutil.rmtree(server.address.directory)
+        server.start(wait=False)
+        server.wait_ready(300)
+        server.hang_up()
+        assert server.client.get(b"k399") == Random(399).randbytes(1 << 20)
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_this_version_and_the_previous_release_restore_each_other(server: ServerProcess, backups: Path) -> None:
+    server.may_fork = False
+    for life in range(4):
+        server.environment = {} if life % 2 else dict(released.environment())
+        bring_up(server)
+        assert (b"version=" + RELEASE.encode() in server.log()) == bool(life % 2)
+        assert len(keys_of(server)) == life
+        eventually(lambda: has_snapshot(server, backups), "a snapshot", WITHIN_S)
+        server.client.put(b"k%d" % life, b"")
         stop_and_lose_data(server)
-    bring_up(server)
-    assert keys_of(server) == [b"k1", b"k2"]
 
 
 @pytest.mark.process
@@ -187,9 +226,9 @@ def test_a_new_cluster_serves_no_client_until_its_destination_has_room(server: S
 @pytest.mark.process
 def test_an_embedded_node_reports_a_stop_that_could_not_save_its_writes(tmp_path: Path, backups: Path) -> None:
     ports = free_ports()
-    urls = {f"listen_{kind}_urls": f"http://127.0.0.1:{next(ports)}" for kind in ("client", "peer", "metrics")}
-    settings = {"auto_restore": True, "snapshot_dir": str(backups), "snapshot_schedule": "@yearly", **urls}
-    node = dqlite_py.Node(str(tmp_path / "data"), **settings).start()
+    urls = {f"listen_{kind}_urls": f"http://127.0.0.1:{next(ports)}" for kind in ("client", "peer")}
+    flags = {"auto_restore": True, "snapshot_dir": str(backups), "snapshot_schedule": "@yearly", **urls}
+    node = dqlite_py.Node(tmp_path / "data", flags=flags).start()
     backups.rename(tmp_path / "away")
     backups.touch()
     with pytest.raises(SnapshotRefused, match=str(backups)):

@@ -19,13 +19,14 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.disk import OsDisk
 from harness.processes import Cluster, ServerProcess, eventually
-from harness.products import Dqlite
+from harness.products import Dqlite, Options
 from tests.backup.test_auto_restore import options, stop_and_lose_data
 from tests.cluster.test_cluster_bootstrap import WITHIN_S, bring_up
 from tests.kit.requirements import MOUNTS
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 MAX_WRITTEN_BYTES = 1_000_000
+SHORT_LOG = "--snapshot-count=50", "--snapshot-catchup-entries=25"
 
 
 def assert_fails_cheaply(server: ServerProcess, named: object, *flags: str) -> None:
@@ -46,11 +47,14 @@ def fill(server: ServerProcess, count: int = 3) -> None:
         server.client.put(b"k%d" % number, Random(number).randbytes(1_200_000))
 
 
-def stored_term(server: ServerProcess) -> int:
-    disk, directory = OsDisk(), str(server.address.data_dir)
-    manifest = manifests.load(disk, directory)
+def manifest_of(server: ServerProcess) -> manifests.LogManifest:
+    manifest = manifests.load(OsDisk(), str(server.address.data_dir))
     assert manifest is not None
-    with closing(RaftStorage.open(disk, f"{directory}/raft", manifest)) as storage:
+    return manifest
+
+
+def stored_term(server: ServerProcess) -> int:
+    with closing(RaftStorage.open(OsDisk(), f"{server.address.data_dir}/raft", manifest_of(server))) as storage:
         return storage.initial_state()[0].term
 
 
@@ -63,8 +67,14 @@ def damage(path: Path, offset: int) -> None:
 @pytest.fixture
 def killed() -> Iterator[ServerProcess]:
     """A sole voter whose log ends with a batch of more than 1 MB. The test must not change its term."""
-    with Cluster(Dqlite(), size=1) as cluster:
+    with Cluster(Dqlite(), size=1, options=Options(extra=SHORT_LOG)) as cluster:
         (server,) = cluster.start().members
+
+        def is_trimmed() -> bool:
+            server.client.put(b"age", b"")
+            return manifest_of(server).index > 10
+
+        eventually(is_trimmed, "a trimmed log", WITHIN_S)
         fill(server)
         term = server.client.status().raftTerm
         server.kill()
@@ -147,17 +157,17 @@ def test_a_restore_that_cannot_succeed_unpacks_nothing(is_encrypted: bool, tmp_p
         (server,) = cluster.members
         server.command += [f"--snapshot-recipients={key.to_public()}"] * is_encrypted
         bring_up(server)
-        fill(server, 10)
+        fill(server, 20)
         stop_and_lose_data(server)
         if is_encrypted:
             assert_fails_cheaply(server, "encrypted")
             server.command.append(f"--restore-identity={tmp_path}/key")
 
-        # The snapshot is tiny, so only the archived changes show that the data needs 12 MB.
+        # The snapshot is tiny, so only the archived changes show that the data needs 24 MB.
         mounting = "unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size=$0 tmpfs {disk} && exec "$@"'
-        server.launcher = *mounting, "8m"
-        assert_fails_cheaply(server, disk, f"--data-dir={disk}/member")
-        server.launcher = *mounting, "15m"  # enough for one copy
+        server.launcher = *mounting, "20m"
+        assert_fails_cheaply(server, backups, f"--data-dir={disk}/member")
+        server.launcher = *mounting, "30m"  # enough for one copy
         server.start(wait=False, command=[*server.command, f"--data-dir={disk}/member"])
         server.wait_log(b"created a cluster", WITHIN_S)
         server.kill()
