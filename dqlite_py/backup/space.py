@@ -101,7 +101,7 @@ class SpaceReclaimer:
     @asynccontextmanager
     async def room_for_snapshot(self) -> AsyncIterator[None]:
         """Free enough space for a snapshot, if possible. Save the snapshot inside the block."""
-        await self._make_room(self._snapshot_goal)
+        await self._make_room(lambda disk: _Goal(self._snapshot_bytes(disk), "a new snapshot"))
         self._is_saving = True
         try:
             yield
@@ -144,19 +144,11 @@ class SpaceReclaimer:
 
     # --- how much space is needed -------------------------------------------------------------
     def _snapshot_bytes(self, disk: DiskSpace) -> int:
-        """Return the free space that the saver requires. The data disk also holds a temporary copy."""
-        size_bytes = self._data_bytes()
-        needed_bytes = size_bytes + SMALLEST_FLOORS.temporary_bytes
+        """Return the free space that a snapshot requires. On the data disk, the member needs its share too."""
+        kept_bytes = SMALLEST_FLOORS.temporary_bytes
         if disk.has_data_dir:
-            floor_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes).temporary_bytes
-            needed_bytes = size_bytes + max(needed_bytes, floor_bytes) + self._owed_bytes()
-        return needed_bytes + _MIB
-
-    def _snapshot_goal(self, disk: DiskSpace) -> _Goal:
-        """Return the goal before a snapshot. No deletion helps if another disk lacks space for the copy."""
-        report = self._replica.space_report()
-        can_help = disk.has_data_dir or report.free_bytes >= self._data_bytes() + report.floors.temporary_bytes
-        return _Goal(self._snapshot_bytes(disk) if can_help else 0, "a new snapshot")
+            kept_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes).temporary_bytes + self._owed_bytes()
+        return self._data_bytes() + kept_bytes + _MIB
 
     def _data_bytes(self) -> int:
         return self._replica.db_size_bytes + sum(one.size_bytes for one in self._replica.databases.list_databases())

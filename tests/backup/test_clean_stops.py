@@ -224,6 +224,24 @@ def test_a_new_cluster_serves_no_client_until_its_destination_has_room(server: S
 
 
 @pytest.mark.process
+@pytest.mark.long
+@pytest.mark.requires(MOUNTS)
+def test_data_that_fills_most_of_its_disk_is_restored_and_saved_again(server: ServerProcess, tmp_path: Path) -> None:
+    bring_up(server)
+    for number in range(400):
+        server.client.put(b"large%d" % number, bytes(1 << 20))
+    assert server.terminate(300) == 0
+    (disk := tmp_path / "disk").mkdir()
+    server.launcher = "unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size=580m tmpfs {disk} && exec "$@"', "sh"
+    for life in range(2):  # the disk disappears with the process
+        server.start(wait=False, command=[*server.command, f"--data-dir={disk}/member"])
+        server.wait_ready(300)
+        assert len(keys_of(server)) == life
+        server.client.put(b"k%d" % life, b"")
+        assert server.terminate(300) == 0
+
+
+@pytest.mark.process
 def test_an_embedded_node_reports_a_stop_that_could_not_save_its_writes(tmp_path: Path, backups: Path) -> None:
     ports = free_ports()
     urls = {f"listen_{kind}_urls": f"http://127.0.0.1:{next(ports)}" for kind in ("client", "peer")}
