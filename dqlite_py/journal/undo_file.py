@@ -15,11 +15,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
 from typing import Final
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import DiskFull, classify_disk_error
+from dqlite_py.errors import classify_disk_error
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 
@@ -113,22 +112,6 @@ class UndoFile:
                 file.close()
         except OSError as error:
             raise classify_disk_error(self.path, error) from error
-
-    def invalidate(self, base: int) -> None:
-        """Keep later starts from restoring the pages again, once they and their checksums are durable.
-
-        The file keeps its blocks for the next checkpoint. No sync is needed, because a repeated
-        restore is harmless. Raises DiskFailed.
-        """
-        try:
-            if self._disk.exists(self.path):
-                with closing(self._disk.open(self.path)) as file:
-                    if _body_at(file, 0, base):
-                        file.pwrite(bytes(_HEAD_BYTES), 0)
-        except OSError as error:
-            failure = classify_disk_error(self.path, error)
-            if not isinstance(failure, DiskFull):  # a full disk must not prevent a start
-                raise failure from error
 
     def remove(self) -> None:
         """Delete the undo file, because its database file is being replaced."""
