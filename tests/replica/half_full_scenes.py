@@ -15,12 +15,11 @@ from pathlib import Path
 from random import Random
 
 import dqlite_py
-from dqlite_py.journal import manifest
-from dqlite_py.system.disk import OsDisk
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, eventually, run
 from harness.products import Options
+from harness.trimming import trim_log
 from tests.replica.full_disk_scenes import CANNOT_MOUNT
 
 MIB = 1 << 20
@@ -49,18 +48,7 @@ def _load(member, size_mib):
     _sql(member, "CREATE TABLE IF NOT EXISTS t(a)")
     for _ in range(size_mib // 2):
         _sql(member, f"INSERT INTO t VALUES(randomblob({MIB})), (randomblob({MIB}))")
-    _trim_log(member)
-
-
-def _trim_log(member):
-    """Write until the log has been trimmed beyond its current end."""
-    goal = member.client.status().raftIndex + 1
-
-    def is_trimmed():
-        member.client.put(b"filler", b"x")
-        return manifest.load(OsDisk(), str(member.address.data_dir)).index > goal
-
-    eventually(is_trimmed, "a trimmed log", _TIMEOUT_S)
+    trim_log(member)
 
 
 def _command(member, *arguments):
