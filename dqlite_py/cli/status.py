@@ -21,6 +21,7 @@ from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.errors import StartRefused
 from dqlite_py.pb import admin_pb2, rpc_pb2
+from dqlite_py.status.catch_up import fault_tolerance_notes
 from dqlite_py.status.findings import (
     ClusterView,
     ServerReport,
@@ -60,7 +61,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
         _print_members(view, everybody=cluster)
     for problem in problems:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
-    for note in _ca_notes(view):
+    for note in (*_ca_notes(view), *fault_tolerance_notes(view.members if cluster and not problems else ())):
         click.echo(f"dqlite-py: note: {note}", err=True)
     has_k3s_problem = _report_local_k3s(view)
     # A health check of one server must not fail, and get it restarted, because another is down.

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import CatchUpDelay, DescribeResponse, DiskSpace
+from dqlite_py.pb.rpc_pb2 import Member
 from dqlite_py.status.disks import is_too_full_for_puts
 from dqlite_py.status.formatting import format_size
 from dqlite_py.status.problem import Finding, Severity
@@ -75,3 +76,10 @@ def repair_risks(servers: Sequence[VotingServer], data_bytes: int, *, has_witnes
             "free some space there (see docs/disk-space.md)",
             is_about_other_member=True,
         )
+
+
+def fault_tolerance_notes(members: Iterable[Member]) -> list[str]:
+    """Return a note if a cluster has several voters, and yet cannot continue without any one of them."""
+    if sum(not member.isLearner for member in members) != _PAIR:
+        return []
+    return ["with two voters, the loss of either stops the cluster until it is reset. Add a third server or a witness"]
