@@ -582,7 +582,10 @@ class CorruptionChecker:
         """
         if not self._machine.has_schema:
             return False
-        own = await self._hash(0)
+        try:
+            own = await self._hash(0)
+        except errors.NoLeader:  # this member has discarded its data for a snapshot
+            return False
         others = await self._fetch_peer_hashes(own.hash_revision, attempts=STARTUP_ATTEMPTS)
         return any(_hashes_conflict(own, found) for found in others.values())
 

@@ -313,6 +313,8 @@ class Replica:
 
     # --- reads ------------------------------------------------------------------------------
     async def _primary(self) -> HostedDatabase:
+        if self._components.databases.discarded_for:
+            raise NoLeader  # the snapshot may take hours, and another server can serve the read
         if self._components.databases.primary is None:  # pragma: no cover - no database yet
             await self._components.databases.primary_open.wait()
         hosted = self._components.databases.primary
@@ -323,7 +325,7 @@ class Replica:
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
         """Query the primary (etcd) database on a reader thread.
 
-        The query may see uncommitted writes.
+        The query may see uncommitted writes. Raises NoLeader while the databases are discarded for a snapshot.
         """
         while True:
             try:

@@ -30,6 +30,7 @@ from dqlite_py.replica.copy.snapshot_format import (
 from dqlite_py.replica.copy.snapshot_space import SnapshotSpace
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import CatalogVersion
+from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
@@ -364,6 +365,7 @@ class SnapshotInstaller:
             await retry_while_disk_full(partial(self._changes.write_log_manifest, manifest))
             await self._changes.restart_log_at_snapshot(manifest)
             self._databases.generation, self._databases.discarded_for = incoming.generation, None
+            self._env.catch_up.resolve(self._env.member_id, Cause.DISCARDED)
             for record in catalog.databases:
                 hosted = await self._databases.open_existing(record)
                 await self._databases.load_partial_transaction(hosted, header.index)

@@ -55,6 +55,16 @@ class SnapshotSpace:
     _checkpointer: Checkpointer
     _leadership: Leadership
 
+    def __post_init__(self) -> None:
+        if self._databases.discarded_for:
+            self._report_discard()
+
+    def _report_discard(self) -> None:
+        """Report the lack of databases until a snapshot is installed. The leader reports only a running transfer."""
+        reason = "it has given up its databases to make room for a snapshot, and serves no data until that is complete"
+        remedy = "wait; it needs a connection to a leader"
+        self._env.catch_up.report(self._env.member_id, Cause.DISCARDED, reason, remedy)
+
     async def serve_offer(self, payload: bytes) -> bytes:
         """Tell the leader whether a snapshot of the offered size would fit; raise CopyRefused if not.
 
@@ -166,6 +176,7 @@ class SnapshotSpace:
                 "effect": "this member serves no data until the snapshot is complete",
             },
         )
+        self._report_discard()
         self._leadership.detach_all_databases()
         for hosted in self._databases.databases_with_open_files:
             await hosted.wait_for_rollback()

@@ -22,7 +22,8 @@ _LOG_QUIET_S: Final = 60.0  # a delay is logged again only after it has been abs
 class Cause(StrEnum):
     """The kind of a delay. The values are sent to peers, which may know further ones."""
 
-    RECEIVING = "receiving"  # the only cause that needs no operator
+    RECEIVING = "receiving"
+    DISCARDED = "discarded"
     RECEIVER_SPACE = "receiver-space"
     SENDER = "sender"
     TRANSFER = "transfer"
@@ -42,7 +43,7 @@ class CatchUpDelay(NamedTuple):
     @property
     def is_blocked(self) -> bool:
         """Whether the member makes no progress, and may need an operator."""
-        return self.cause != Cause.RECEIVING
+        return self.cause not in (Cause.RECEIVING, Cause.DISCARDED)
 
 
 @dataclass(eq=False, repr=False)
@@ -76,8 +77,9 @@ class CatchUpDelays:
             self._delays.pop((self._member_id, member_id, cause), None)
 
     def current(self) -> list[CatchUpDelay]:
-        """Return the delays of all members, those that block first."""
-        return sorted({delay[:2]: delay for _, delay in self._live()}.values(), key=lambda one: not one.is_blocked)
+        """Return the delays of all members, those that block first, and then those that show progress."""
+        delays = {delay[:2]: delay for _, delay in self._live()}.values()
+        return sorted(delays, key=lambda one: (not one.is_blocked, one.cause == Cause.DISCARDED))
 
     def own_delay_as_logged(self) -> CatchUpDelay | None:
         """Return this member's main delay with the figures that were logged, so that its text is stable."""

@@ -1,0 +1,61 @@
+"""A member that has discarded its databases for a snapshot refuses reads at once, and says why."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dqlite_py.errors import NoLeader
+from dqlite_py.kv.hashkv import CorruptionChecker
+from dqlite_py.pb import rpc_pb2
+from dqlite_py.replica.core.catch_up import Cause
+from tests.kit.simulation.scenarios import assert_identical, isolate, run_scenario
+from tests.replica.test_catch_up_space import LIMITS, fill, leave_behind, start_overwriting
+
+
+async def interrupt_overwriting(cluster):
+    """Return a member that has lost its peers in the middle of a transfer."""
+    await fill(cluster)
+    member = await leave_behind(cluster)
+    await start_overwriting(cluster, member)
+    isolate(cluster, member)
+    return member
+
+
+def test_local_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_path):
+    async def scene(cluster):
+        member = await interrupt_overwriting(cluster)
+        request = rpc_pb2.RangeRequest(key=b"first", range_end=b"g", serializable=True)
+        with pytest.raises(NoLeader):
+            await member.kv.range(request)
+        with pytest.raises(NoLeader):
+            await member.kv.hash_kv(rpc_pb2.HashKVRequest())
+        await assert_identical(cluster)
+        assert (await member.kv.range(request)).count == 30
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_the_initial_corruption_check_passes_without_databases(tmp_path):
+    async def scene(cluster):
+        member = await interrupt_overwriting(cluster)
+        assert not await CorruptionChecker(member.replica, member.machine, interval_s=0).differs_from_peers()
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_lack_of_databases_is_reported_without_a_leader(tmp_path, restarts):
+    async def scene(cluster):
+        member = await interrupt_overwriting(cluster)
+        if restarts:
+            await member.crash()
+            await member.start()
+        await asyncio.sleep(10.0)
+        assert [one[:2] for one in member.replica.stats.catch_up_delays()] == [(member.number, Cause.DISCARDED)]
+        await assert_identical(cluster)
+        await asyncio.sleep(10.0)
+        assert not any(one.replica.stats.catch_up_delays() for one in cluster.members)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
