@@ -9,7 +9,7 @@ request for a copy, the next member is tried.
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -38,6 +38,7 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Role
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -225,6 +226,7 @@ class FileRepairer:
             for member_id in others:
                 try:
                     received = await self._fetch(member_id, hosted, size_bytes)
+                    await self._wait_until_applied(received.base.index, member_id)
                 except (OutcomeUnknown, RequestRefused, DiskFull) as refusal:
                     refusals.append(refusal)
                     if isinstance(refusal, SnapshotDamaged) or (
@@ -317,13 +319,30 @@ class FileRepairer:
         self._env.file_disk.sync_dir(self._directory)
 
     # --- installing the copy ----------------------------------------------------------------------
+    async def _wait_until_applied(self, index: int, source_id: int) -> None:
+        """Wait until this member has applied ``index``, which the source of a copy has applied already.
+
+        A new leader may be unable to commit without a voter whose snapshot waits for this repair. If
+        its log has the source's last entry, both logs agree up to there, so its entry ``index`` is
+        committed. Raises the errors of a peer call.
+        """
+        raft = self._driver.raft
+        while self._env.applied.index < index:
+            if raft.role is Role.LEADER and raft.commit < index:
+                response = await self._transport.call(source_id, log_extent.LOG_EXTENT_CALL, b"", _CHUNK_TIMEOUT_S)
+                source = log_extent.decode(response)
+                if source.last_index >= index and raft.log.matches_term(source.last_index, source.last_term):
+                    raft.report_committed(index, raft.log.term_or_zero(index))
+                    self._driver.schedule_outputs()
+            with suppress(RequestTimeout):
+                await self._env.applied.wait_within(index, _LEADERSHIP_POLL_S)
+
     async def _replace(self, hosted: HostedDatabase, received: FetchedDatabaseFile) -> None:
         """Replace the damaged file by the downloaded one, and replay the log into the new file.
 
         The new file looks like the result of a local checkpoint, so a crash at any moment is
-        recovered like a crash during a checkpoint.
+        recovered like a crash during a checkpoint. The caller has waited until its base is applied.
         """
-        await self._env.applied.wait(received.base.index)
         async with self._checkpointer.lock, self._env.applied.lock:
             if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
                 return  # the database was dropped, or a snapshot has replaced it

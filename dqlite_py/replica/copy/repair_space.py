@@ -38,6 +38,9 @@ class RepairSpace:
         servers = self._env.history.latest.catalog.voting_server_ids()
         if must_discard and (own_id not in servers or len(servers) >= _MIN_SERVERS_TO_DISCARD):
             lacking_bytes -= max(0, await run(partial(self._size_bytes, hosted)) - hosted.record.page_size)
+            # The replacement is no temporary file then: it only takes back the space that was freed.
+            floors = FreeSpaceFloors.for_capacity(self._env.file_disk.capacity_bytes(self._env.directory))
+            lacking_bytes -= floors.temporary_bytes - floors.reserve_bytes
         if lacking_bytes > 0:
             reason = f"its disk has no room to replace a damaged database file of {format_mib(size_bytes)}"
             remedy = f"free at least {format_mib(lacking_bytes)} on the disk of {delays.name_of(own_id)}"
