@@ -233,6 +233,15 @@ def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
     return True
 
 
+def send_log_start_probe(raft: RaftState, to: int) -> None:
+    """Send an empty append at the start of the log, without changing the follower's progress."""
+    log = raft.log
+    start = log.first_index() - 1
+    raft.messages.append(
+        Message(_APP, to=to, from_=raft.id, term=raft.term, log_term=log.term(start), index=start, commit=log.committed)
+    )
+
+
 def build_commit_notices(raft: RaftState, only: int = 0) -> list[Message]:
     """Return COMMIT messages for the followers that have not been sent the commit index yet.
 

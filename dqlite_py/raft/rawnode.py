@@ -33,6 +33,7 @@ from dqlite_py.raft.leader import (
     leave_joint_if_due,
     on_configuration_changed,
     propose,
+    send_log_start_probe,
 )
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
@@ -301,6 +302,14 @@ class RawNode(RaftState):
         """Commit up to an entry that another member knows to be committed, if the log has that entry."""
         if self.log.matches_term(index, term):
             self.log.commit_to(index)
+
+    def probe_log_start(self, member_id: int) -> None:
+        """As leader, let a member that is about to get a snapshot compare its log with the start of this one.
+
+        If that member has committed another entry there, it stops, and the snapshot does not replace its data.
+        """
+        if self.role is Role.LEADER and member_id in self.progress:
+            send_log_start_probe(self, member_id)
 
     def transfer_leader(self, member_id: int) -> None:
         """Request a leadership transfer to ``member_id``; it expires after an election timeout."""

@@ -18,6 +18,7 @@ from dqlite_py.errors import (
     from_wire,
     to_wire,
 )
+from tests.kit.simulation.aging import AgedCluster
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.scenarios import (
@@ -31,6 +32,11 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
     settle_follower,
 )
+
+
+@pytest.fixture(params=[pytest.param(SimCluster, marks=pytest.mark.extended), AgedCluster], ids=["young", "aged"])
+def kind(request: pytest.FixtureRequest) -> type[SimCluster]:
+    return request.param
 
 
 def _copy(member: SimReplica) -> SimulatedDisk:
@@ -52,7 +58,7 @@ async def _replace(cluster: SimCluster, member: SimReplica) -> None:
     cluster.members.remove(member)
 
 
-def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path) -> None:
+def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path, kind: type[SimCluster]) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         victim = others_than(cluster, leader)[0]
@@ -72,7 +78,7 @@ def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path) -> None:
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
 async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) -> SimReplica:
@@ -82,12 +88,14 @@ async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) ->
     leader.
     """
     knows = leader_of(cluster)
-    forgets, away = others_than(cluster, knows)
+    forgets, away = others_than(cluster, knows)[:2]
     await put(knows, b"shared")
     await settle_follower(cluster, forgets)
     await settle_follower(cluster, away)
     old = _copy(forgets)
-    await away.crash()
+    absent = [away, *cluster.members[3:]]  # a read replica would have the lost writes too
+    for member in absent:
+        await member.crash()
     for _ in range(restarts):  # each restart raises the term while the third member is down
         await knows.crash()
         await forgets.crash()
@@ -100,13 +108,16 @@ async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) ->
     await forgets.crash()
     forgets.disk = old
     await forgets.start()
-    await away.start()
+    for member in absent:
+        await member.start()
     await cluster.wait_for(lambda: cluster.leader, "the two others go on")
     return knows
 
 
 @pytest.mark.parametrize("writes", [0, 40])
-def test_a_member_with_entries_that_the_majority_lost_stops(tmp_path: Path, writes: int) -> None:
+def test_a_member_with_entries_that_the_majority_lost_stops(
+    tmp_path: Path, kind: type[SimCluster], writes: int
+) -> None:
     """The majority makes ``writes`` new writes first: none, or more than the member has."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -136,10 +147,27 @@ def test_a_member_with_entries_that_the_majority_lost_stops(tmp_path: Path, writ
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
-def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) -> None:
+def test_no_snapshot_replaces_lost_entries_that_overlap_a_trimmed_log(tmp_path: Path, kind: type[SimCluster]) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        knows = await _lose_what_one_member_knows(cluster)
+        leader = leader_of(cluster)
+        elected_index = leader.last_index
+        await put_many(leader, "new", 45)
+        await leader.replica.checkpoint()
+        await knows.start()
+        assert elected_index < leader.first_index <= knows.commit_index < leader.commit_index
+        assert "lost" in await _why_it_ended(knows)
+        assert not knows.snapshots_received
+        assert not knows.parts.databases.discarded_for
+        await _replace(cluster, knows)
+
+    run_scenario(tmp_path, scene, kind=kind)
+
+
+def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path, kind: type[SimCluster]) -> None:
     """By Raft's rules alone, its later term would overwrite all that the majority wrote since."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -152,10 +180,12 @@ def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) 
         assert leader_of(cluster) is leader
         assert await get(leader, b"k") == b"new"
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
-def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(tmp_path: Path) -> None:
+def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
+    tmp_path: Path, kind: type[SimCluster]
+) -> None:
     """The majority's log starts after the member's last entry, so there is nothing to compare."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -169,13 +199,15 @@ def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(t
         assert await get(knows, b"known0") is None
         await assert_identical(cluster)
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
-def test_a_restored_majority_catches_up_from_the_member_with_all_entries(tmp_path: Path) -> None:
+def test_a_restored_majority_catches_up_from_the_member_with_all_entries(
+    tmp_path: Path, kind: type[SimCluster]
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         knows = leader_of(cluster)
-        others = others_than(cluster, knows)
+        others = others_than(cluster, knows)[:2]
         copies = [_copy(member) for member in others]
         await put_many(knows, "k", 30)
         for member in cluster.members:
@@ -190,7 +222,7 @@ def test_a_restored_majority_catches_up_from_the_member_with_all_entries(tmp_pat
         await assert_identical(cluster)
         assert await get(others[0], b"k29") is not None
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
 def _put_back_in_part(member: SimReplica, old: SimulatedDisk, folder: str) -> None:
@@ -202,7 +234,7 @@ def _put_back_in_part(member: SimReplica, old: SimulatedDisk, folder: str) -> No
 
 
 @pytest.mark.parametrize("trimmed", [False, True])
-def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: bool) -> None:
+def test_older_database_files_are_replayed_or_refused(tmp_path: Path, kind: type[SimCluster], trimmed: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         victim = others_than(cluster, leader)[0]
@@ -225,7 +257,7 @@ def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: b
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    run_scenario(tmp_path, scene)
+    run_scenario(tmp_path, scene, kind=kind)
 
 
 def test_data_out_of_step_is_fatal_and_older_members_can_decode_it() -> None:

@@ -85,6 +85,8 @@ class SnapshotRecipients:
         files = tuple(describe_file(one, one.db.size_bytes) for one in self._databases.hosted if one.is_sql_open)
         catalog, timeout_s = catalogs.encode(version.catalog), self._env.limits.snapshot_call_timeout_s
         header = SnapshotHeader(raft.commit, raft.log.term_or_zero(raft.commit), version.conf_state, catalog, files)
+        raft.probe_log_start(member_id)
+        self._driver.schedule_outputs()
         try:
             response = await self._transport.call(member_id, SNAPSHOT_OFFER_CALL, encode_header(header), timeout_s)
             missing_index, missing_term = decode_int_pair(response)
