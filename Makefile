@@ -25,7 +25,7 @@ help:
 	@echo "make lowest         run a sample of the tests with the lowest allowed version of each dependency"
 	@echo "make lint           check formatting, types, import contracts and generated code"
 	@echo "make transcripts    test the Raft core against etcd-io/raft's transcripts"
-	@echo "make sim            simulate whole clusters under faults; SIM='--seeds 2000 --minutes 600' runs more"
+	@echo "make sim            simulate aged and new clusters under faults; SIM='--seeds 2000 --minutes 600' runs more"
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
 	@echo "make django         run Django's own database tests on three members (an hour)"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
@@ -166,6 +166,8 @@ transcripts: $(DEV)
 
 sim: $(DEV)
 	$(BIN)/python -m tests.simulation $(SIM)
+	$(BIN)/python -m tests.simulation --young $(SIM)
+	$(BIN)/python -m tests.simulation.restored_disks 1 50
 
 alchemy: $(DEV)
 	$(BIN)/python -m tests.alchemy --members 3 -rs

@@ -40,6 +40,7 @@ COVERAGE_EVENTS = (
     "power cuts mid-write",
     "full disks",
     "SQL writes without space",
+    "disks enlarged",
     "failed syncs",
     "read errors",
     "flipped bits",

@@ -9,6 +9,8 @@ import pytest
 from tests.simulation.failed_syncs import run
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 160))])
-def test_nothing_acknowledged_is_lost_after_failed_syncs(tmp_path: Path, seed: int) -> None:
-    assert run(seed, tmp_path, aged=False)["sectors dropped"]
+@pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
+def test_nothing_acknowledged_is_lost_after_failed_syncs(tmp_path: Path, seed: int, aged: bool) -> None:
+    assert run(seed, tmp_path, aged=aged)["sectors dropped"]

@@ -9,9 +9,12 @@ import pytest
 from tests.simulation import restored_disks
 
 
-@pytest.mark.parametrize("seed", [3, 4])
-def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: int) -> None:
-    did = restored_disks.run(seed, tmp_path, aged=False)
+# Aged, seed 2 restores a sole voter that has a read replica, and in seed 7 voters need snapshots.
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", [2, 7])
+@pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
+def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: int, aged: bool) -> None:
+    did = restored_disks.run(seed, tmp_path, aged=aged)
     print(f"seed {seed}: {dict(did)}")
     assert did["old disks put back"]
     assert did["reads"]
@@ -19,5 +22,6 @@ def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: i
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1000, 1040))
-def test_the_remaining_members_continue_with_one_history_with_many_seeds(tmp_path: Path, seed: int) -> None:
-    print(f"seed {seed}: {dict(restored_disks.run(seed, tmp_path, aged=False))}")
+@pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
+def test_the_remaining_members_continue_with_one_history_with_many_seeds(tmp_path: Path, seed: int, aged: bool) -> None:
+    print(f"seed {seed}: {dict(restored_disks.run(seed, tmp_path, aged=aged))}")

@@ -9,16 +9,21 @@ import pytest
 from tests.simulation.runner import simulate
 
 
-def run(seed: int, folder: Path, virtual_seconds: float, operations: int) -> tuple[object, ...]:
-    outcome = simulate(seed, folder, virtual_seconds=virtual_seconds, operations=operations)
+def run(seed: int, folder: Path, virtual_seconds: float, operations: int, aged: bool = True) -> tuple[object, ...]:
+    outcome = simulate(seed, folder, virtual_seconds=virtual_seconds, operations=operations, aged=aged)
     print(f"seed {seed}: {dict(outcome.coverage)}")
     assert not outcome.failure, f"seed {seed}\n{outcome.failure}\n" + "\n".join(outcome.transcript)
     return (outcome.fingerprint, dict(outcome.coverage))
 
 
+@pytest.mark.parametrize("seed", [7, 12])
+def test_no_invariant_breaks_in_an_aged_cluster(tmp_path: Path, seed: int) -> None:
+    run(seed, tmp_path / "run", 20.0, 500)
+
+
 @pytest.mark.parametrize("seed", [101, 102, 103])
 def test_no_invariant_breaks(tmp_path: Path, seed: int) -> None:
-    run(seed, tmp_path / "run", 20.0, 500)
+    run(seed, tmp_path / "run", 20.0, 500, aged=False)
 
 
 def test_a_seed_reproduces_the_same_run(tmp_path: Path) -> None:
@@ -27,5 +32,6 @@ def test_a_seed_reproduces_the_same_run(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(200, 220))
-def test_no_invariant_breaks_in_long_runs(tmp_path: Path, seed: int) -> None:
-    run(seed, tmp_path / "run", 60.0, 2000)
+@pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
+def test_no_invariant_breaks_in_long_runs(tmp_path: Path, seed: int, aged: bool) -> None:
+    run(seed, tmp_path / "run", 60.0, 2000, aged)

@@ -31,10 +31,10 @@ def assert_same_trace(*arguments: str) -> None:
 
 @pytest.mark.extended
 def test_a_seed_has_the_same_trace_in_two_processes() -> None:
-    assert_same_trace("cluster", "44120", "--young", "--virtual-seconds=6", "--operations=150")
+    assert_same_trace("cluster", "44120", "--virtual-seconds=6", "--operations=150")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_scenario_has_the_same_trace_in_two_processes(scenario: str) -> None:
-    assert_same_trace(scenario, "3", "--young")
+    assert_same_trace(scenario, "3")

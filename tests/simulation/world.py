@@ -26,10 +26,12 @@ from tests.simulation.coverage import Coverage
 from tests.simulation.history import History
 from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.random_limits import limits_of
+from tests.simulation.space_requests import grant_requested_space
 
 T = TypeVar("T")
 
 _JANITOR_S = 0.5
+_GRANT_INTERVAL_S = 6.0  # long enough for a member to measure its disk again
 _LINES_EACH = 12  # transcript lines kept per member and per source of faults
 _NOISE = (" bytes ", " connect ", " end ", " job ", " peer ")
 
@@ -53,6 +55,7 @@ class World(SimCluster):
         self.stamps = StampChecker(self.coverage)
         self.is_over = False  # set during the teardown
         self._traced = 0
+        self._next_grant_s = 0.0
         self._recent: defaultdict[str, deque[tuple[int, str]]] = defaultdict(lambda: deque(maxlen=_LINES_EACH))
         self.violation: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.retired: list[SimServer] = []
@@ -136,6 +139,7 @@ class World(SimCluster):
 
     async def clean(self) -> None:
         await self._start_added()
+        self._grant_space()
         for member in list(self.members):
             if member.busy:
                 continue
@@ -153,6 +157,12 @@ class World(SimCluster):
                 await member.crash()
                 await member.start()
                 member.busy = False
+
+    def _grant_space(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_grant_s:
+            self._next_grant_s = now_s + _GRANT_INTERVAL_S
+            self.coverage.hit("disks enlarged", sum(map(grant_requested_space, self.responsive_members())))
 
     async def _start_added(self) -> None:
         view = self.newest_view()
@@ -236,7 +246,7 @@ class World(SimCluster):
         rows = [
             f"{m.name}: up={m.up} applied={m.replica.applied_index} term={m.replica.term} "
             f"leader={m.replica.leader_id} commit={m.commit_index} {m.raw.conf_state} "
-            f"disk={m.disk.used_bytes()}/{m.disk.capacity} warnings={m.warnings[-2:]}"
+            f"disk={m.disk.used_bytes()}/{m.disk.capacity} {m.parts.env.catch_up.rows_for_leader()}"
             for m in self.members
         ]
         return "\n".join(["", *rows])
