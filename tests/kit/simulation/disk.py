@@ -142,9 +142,14 @@ class SimulatedFile:
         self._open = True
         inode.handles.add(self)
 
+    @property
+    def is_valid(self) -> bool:
+        """Whether the process that opened this file is still running."""
+        return self._life == self._disk.crashes
+
     def _enter(self, operation: str) -> None:
         assert self._open, f"{self._path} is closed"
-        assert self._life == self._disk.crashes, f"{self._path} was opened before the crash"
+        assert self.is_valid, f"{self._path} was opened before the crash"
         self._disk.enter(operation, self._path)
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -247,7 +252,7 @@ class SimulatedDisk:
 
     def used_bytes(self) -> int:
         """Return the space that files take, in whole sectors."""
-        self._removed = [inode for inode in self._removed if inode.handles]
+        self._removed = [inode for inode in self._removed if any(file.is_valid for file in inode.handles)]
         return sum(_in_sectors(len(one.current)) for one in (*self._names.values(), *self._removed))
 
     def fill(self, leaving_bytes: int = 0) -> None:
