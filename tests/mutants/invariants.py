@@ -421,6 +421,11 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("checkpoint-saves-no-truncated-pages",),
         ),
         Invariant(
+            "A committed read sees one state, which has every earlier commit and no speculation",
+            ("test_sqlite_read_snapshots",),
+            ("checkpoint-overtakes-a-committed-read",),
+        ),
+        Invariant(
             "A long read keeps its snapshot, and verifies every page that it reads",
             (
                 "test_a_scan_keeps_its_snapshot_during_writes_and_checkpoints",
