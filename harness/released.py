@@ -23,6 +23,7 @@ THIRD = "cb7bb6fb"  # data format 3: timelines, commit times
 FOURTH = "be77d7d3"  # data format 3: read replicas
 COMMITS = (FIRST, SECOND, THIRD, FOURTH)  # their data, backups and drivers work with the checkout
 PREVIOUS = COMMITS[-1]
+OLDEST_PEER = THIRD  # the oldest release that can form a cluster with the checkout
 OLDER = (FIRST, SECOND)  # they cannot form a cluster with the checkout
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 

@@ -383,7 +383,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_by_the_package(tmp_path: 
         for machine in machines:
             install_k3s(machine)
         cluster.verify()
-        assert {version.partition("+")[0] for version in cluster.versions()} == {"0.3.0"}
+        assert {version.partition("+")[0] for version in cluster.versions()} == {"0.4.0"}
         install_package(cluster, cluster.package)
         assert {version.partition("+")[0] for version in cluster.versions()} == {PRODUCT_VERSION.partition("+")[0]}
         machines[0].check_output(without_download("dqlite-py service install --k3s"))

@@ -120,8 +120,8 @@ def test_a_pragma_without_a_value_is_refused_unless_it_is_known_to_only_read(dat
 
 
 @pytest.mark.process
-def test_objects_with_reserved_names_from_the_previous_release_are_harmless_and_can_be_dropped() -> None:
-    with Cluster(released_server(released.PREVIOUS), 1) as cluster:
+def test_objects_with_reserved_names_from_an_earlier_release_are_harmless_and_can_be_dropped() -> None:
+    with Cluster(released_server(released.THIRD), 1) as cluster:
         (server,) = cluster.start().members
         url = f"dqlite://{server.address.client}/{{}}?create=true"
         with (

@@ -1,4 +1,4 @@
-"""No member of the previous release turns a read replica into a voter."""
+"""No member of release 0.3.0 turns a read replica into a voter."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import pytest
 import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import START_TIMEOUT_S, Cluster
+from harness.released import THIRD
 
 pytestmark = pytest.mark.process
 
 
 def test_an_old_member_or_leader_refuses_a_replica_and_does_not_promote_one_that_has_joined() -> None:
-    with Cluster(released_server(), size=4) as cluster:
+    with Cluster(released_server(THIRD), size=4) as cluster:
         old, new, replica, voter = cluster.members
         for member in new, replica, voter:
             runs_as(cluster, member, CURRENT_SERVER)

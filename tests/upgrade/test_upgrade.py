@@ -14,6 +14,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import Options, Product
+from harness.released import OLDEST_PEER, PREVIOUS
 from tests.backup.test_disasters import run_repeatedly
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import UserClient, enable_auth_with_users
@@ -77,9 +78,9 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
     return number
 
 
-@pytest.mark.core
-def test_a_rolling_upgrade_and_one_downgrade_lose_no_write() -> None:
-    released = released_server()
+@pytest.mark.parametrize("commit", [pytest.param(PREVIOUS, marks=pytest.mark.core), OLDEST_PEER])
+def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(commit: str) -> None:
+    released = released_server(commit)
     upgrade_while_writing(released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)])
 
 

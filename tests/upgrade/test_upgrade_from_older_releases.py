@@ -1,4 +1,4 @@
-"""Releases before the previous one form no cluster with the checkout, and both upgrade paths work."""
+"""Releases before 0.3.0 form no cluster with the checkout, and both upgrade paths work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_
 from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import READY_TEXT, Options
 from harness.recovery import reset
-from harness.released import FIRST, OLDER, SECOND
+from harness.released import FIRST, OLDER, OLDEST_PEER, SECOND
 from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SqlClient
@@ -68,8 +68,8 @@ def member_names(member: ServerProcess) -> list[str]:
     return sorted(one.name for one in member.client.members().members)
 
 
-def test_the_previous_release_is_the_one_that_messages_name() -> None:
-    with Cluster(released_server(), 1) as cluster:
+def test_the_oldest_compatible_release_is_the_one_that_messages_name() -> None:
+    with Cluster(released_server(OLDEST_PEER), 1) as cluster:
         (member,) = cluster.start().members
         assert PREVIOUS_RELEASE.encode() in member.log()
 
@@ -101,11 +101,15 @@ def test_members_with_unequal_logs_are_stopped_and_upgraded_together(commit: str
 
 
 @pytest.mark.parametrize("commit", [pytest.param(FIRST, marks=pytest.mark.long), SECOND])
-def test_a_rolling_upgrade_passes_through_the_previous_release(commit: str) -> None:
-    """The previous release still logs the older format, because its downgrade window is open."""
+def test_a_rolling_upgrade_passes_through_the_oldest_compatible_release(commit: str) -> None:
+    """That release still logs the older format, because its downgrade window is open."""
     with Cluster(released_server(commit), options=QUICK) as cluster:
         write_everything(cluster.start().members[0])
-        steps = [(member, product) for product in (released_server(), CURRENT_SERVER) for member in cluster.members]
+        steps = [
+            (member, product)
+            for product in (released_server(OLDEST_PEER), CURRENT_SERVER)
+            for member in cluster.members
+        ]
         for number, (member, product) in enumerate(steps):
             restart_as(cluster, member, product)
             write(member, [2 * number])
@@ -229,7 +233,7 @@ def test_three_versions_in_one_cluster_lose_no_write(commit: str) -> None:
     with Cluster(released_server(commit), options=QUICK) as cluster:
         oldest, previous, current = cluster.start().members
         write_everything(oldest)
-        restart_as(cluster, previous, released_server())
+        restart_as(cluster, previous, released_server(OLDEST_PEER))
         cluster.move_leader_to(previous)
         restart_as(cluster, current, CURRENT_SERVER)
         write(current, range(3))
