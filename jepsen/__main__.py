@@ -14,19 +14,20 @@ from harness.ledger import clean as clean_up
 from harness.released import NotInClone
 from jepsen.control_runs import results_table, run_control
 from jepsen.controls import CONTROLS
-from jepsen.matrix import PARALLEL, Matrix, all_valid, outcome_line, select_cells
+from jepsen.matrix import PARALLEL, Matrix, all_valid, matrix_directory, outcome_line, select_cells
 from jepsen.matrix import summary as table_of
 from jepsen.nemesis import all_nemeses
 from jepsen.nodes.machine import missing_prerequisites
+from jepsen.nodes.products import PRODUCT_NAMES
 from jepsen.noisy import priority, sandbox, suite
 from jepsen.noisy.phases import PHASES
 from jepsen.noisy.report import render
 from jepsen.recheck import recheck
-from jepsen.run import CANNOT_RUN_EXIT, CannotRun, Options, execute, last_commit, results_directory
+from jepsen.run import CANNOT_RUN_EXIT, CannotRun, Options, execute, last_commit
 from jepsen.summary import NOT_RUN, read_outcomes, summary_page
 from jepsen.workloads import TLS, plain_workloads
 
-PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "dqlite-released", "dqlite-0.3.0", "etcd", "etcd-debian"])
+PRODUCTS = click.Choice(PRODUCT_NAMES)
 WORKLOADS = click.Choice([*plain_workloads(), *(name + TLS for name in plain_workloads())])
 NEMESES = click.Choice(list(all_nemeses()))
 
@@ -49,6 +50,7 @@ def main() -> None:
 @click.option("--product", "product_name", type=PRODUCTS, default="dqlite", show_default=True)
 @click.option("--clients", default=Options.clients, show_default=True)
 @click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations per second.")
+@click.option("--aged", is_flag=True, help="Start from an old cluster whose disks are more than half full.")
 @click.option("--loopback", is_flag=True, help="Use the TCP proxy instead of network namespaces.")
 @click.option("--fault", default=None, help="Inject this deliberate defect into the server.")
 @click.option(
@@ -82,6 +84,7 @@ def run(product_name: str, **fields: object) -> None:
 @click.option("--clients", default=Options.clients, show_default=True)
 @click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations per second.")
 @click.option("--report/--no-report", default=False, show_default=True, help="Write reports for valid cells too.")
+@click.option("--aged", is_flag=True, help="Start from an old cluster whose disks are more than half full.")
 @click.option("--loopback", is_flag=True, help="Use the TCP proxy instead of network namespaces.")
 def matrix(
     product_name: str,
@@ -164,7 +167,8 @@ def check(outcomes: tuple[Path, ...], check_limit_s: float) -> None:
 )
 def summary(results: Path | None, out: Path | None) -> None:
     """Write a Markdown summary of a matrix, by default that of this commit."""
-    folder = results or results_directory() / "matrix" / f"dqlite-{last_commit()}"
+    young, aged = (matrix_directory("dqlite", last_commit(), aged=aged) for aged in (False, True))
+    folder = results or (young if young.exists() or not aged.exists() else aged)
     out = out or folder / "page.md"
     outcomes = read_outcomes(folder)
     out.write_text(summary_page(outcomes))

@@ -106,6 +106,7 @@ def run_command(options: Options, directory: Path) -> list[str]:
     }
     arguments = [f"--{name}={value}" for name, value in flags.items()]
     arguments += ["--loopback"] * options.loopback + ["--report" if options.report else "--no-report"]
+    arguments += ["--aged"] * options.aged
     return [sys.executable, "-m", "jepsen", "run", *arguments]
 
 

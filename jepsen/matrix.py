@@ -74,7 +74,7 @@ CORE_PAIRS = tuple(
     }.items()
     for nemesis in nemeses
 )
-"""The pairs of the ten-minute run. They include every workload and every nemesis."""
+"""The pairs of ``make jepsen``. They include every workload and every nemesis."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +118,11 @@ def _exclusion_reason(workload: str, nemesis: str) -> str | None:
     return EXCLUDED_PAIRS.get((workload.removesuffix(TLS), nemesis))
 
 
+def matrix_directory(product: str, commit: str, *, aged: bool) -> Path:
+    """Return the directory of a matrix's outcomes. Each starting state has its own."""
+    return results_directory() / "matrix" / f"{product}-{commit}{'-aged' * aged}"
+
+
 @dataclass
 class Matrix:
     """Runs the cells for one product and commit, and stores their outcomes.
@@ -137,7 +142,7 @@ class Matrix:
     @property
     def directory(self) -> Path:
         """The directory of the outcome files."""
-        return results_directory() / "matrix" / f"{self.options.product}-{self.commit}"
+        return matrix_directory(self.options.product, self.commit, aged=self.options.aged)
 
     def run(self, chosen: Iterable[Cell]) -> list[dict[str, Any]]:
         """Run the cells, ``parallel`` at a time, and return their outcomes in the given order.

@@ -19,10 +19,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from harness import REPOSITORY
+from harness import REPOSITORY, aging
 from harness.ledger import ResourceLedger
 from jepsen.availability import availability, operation_counts
 from jepsen.checkers.result import Result
+from jepsen.checkers.rewind import RESTORED
+from jepsen.convergence import check_convergence
 from jepsen.history import HistoryWriter, pair_events
 from jepsen.invalid_clients import check_invalid_clients
 from jepsen.nemesis import all_nemeses
@@ -50,6 +52,8 @@ SERVICE_LIMIT_S = 30.0
 
 With six cells on two cores, servers that were all killed need up to 17 s to start.
 """
+REPLICA_OUTAGE_SHARE = 0.3
+"""The share of faults during which the idle replica of an aged cluster is down."""
 NEMESES_ALLOWING_EXITS = frozenset({"corrupt", "corrupt-db"})
 """The nemeses under which a server may exit, because continuing would be the bug."""
 
@@ -62,7 +66,8 @@ class CannotRun(Exception):
 class Options:
     """The parameters of a run.
 
-    Without ``report``, the page, plots and EDN are written only if the run is not valid.
+    Without ``report``, the page, plots and EDN are written only if the run is not valid. With
+    ``aged``, the cluster starts in the state of ``harness.aging``.
     """
 
     workload: str
@@ -76,12 +81,13 @@ class Options:
     fault: str | None = None
     report: bool = True
     directory: Path | None = None
+    aged: bool = False
 
     @property
     def title(self) -> str:
         """The name of the run's directory."""
         what = self.product if self.fault is None else self.fault
-        return f"{what}-{self.workload}-{self.nemesis}-{self.seed}"
+        return f"{what}-{self.workload}-{self.nemesis}-{self.seed}{'-aged' * self.aged}"
 
 
 def results_directory() -> Path:
@@ -131,6 +137,7 @@ class Run:
         self._stopping = threading.Event()
         self._errors: list[str] = []
         self._results: list[Result] = []
+        self._age: aging.Age | None = None
         self._scale = RunSize(options.clients, options.rate_per_s, options.time_limit_s)
         self._workload: Workload = find_workload(options.workload)(Random(self._random.random()), self._scale)
 
@@ -146,7 +153,7 @@ class Run:
         kind = all_nemeses()[options.nemesis]
         # The released version, recovered clusters and read replicas support only joining. In all other
         # runs, half of the seeds bootstrap from a shared list.
-        joins = kind.needs.released or kind.needs.loses_writes or kind.needs.read_replica
+        joins = kind.needs.released or kind.needs.loses_writes or kind.needs.read_replica or options.aged
         together = options.seed % 2 == 1 and not joins
         lowered = self._workload.lowered_limits
         server = find_product(options.product, options.fault, together=together, lowered=lowered)
@@ -155,16 +162,15 @@ class Run:
         self._ledger.add("folders", str(members))
         equipment = self._plan_setup(kind.needs, server, network, members)
         snapshot_count = kind.needs.snapshot_count or SERVER_OPTIONS.snapshot_count
+        if options.aged:
+            snapshot_count = min(snapshot_count, aging.SNAPSHOT_COUNT)
         settings = replace(SERVER_OPTIONS, snapshot_count=snapshot_count, extra=self._workload.flags)
         with (
             HistoryWriter(str(self.directory / "history.jsonl")) as history,
             Cluster(server, network, self._ledger, members, options=settings, prepare=equipment.prepare) as cluster,
         ):
             try:
-                cluster.start(kind.needs.members)
-                cluster.wait_leader()
-                if kind.needs.read_replica:
-                    cluster.add_read_replica()
+                self._start(cluster, kind.needs, equipment, history)
             except NotReady as late:
                 self._errors.append(f"the cluster never started: {late}")
             else:
@@ -180,11 +186,27 @@ class Run:
             name = network.name
         return began | self._check_history(history, name, crashes, logs, began_s)
 
+    def _start(self, cluster: Cluster, needs: NemesisNeeds, equipment: NodeSetup, history: HistoryWriter) -> None:
+        """Bring the cluster into its starting state. Raises NotReady."""
+        if self.options.aged:
+            began_s = time.monotonic()
+            self._age = cluster.start_aged(needs.members, equipment.aged_data_mib, uses_replica=needs.read_replica)
+            history.nemesis(RESTORED, "none", aging.earlier_cluster_id(equipment.aged_data_mib))
+            self._progress(f"aged in {time.monotonic() - began_s:.1f} s: {self._age}")
+            return
+        cluster.start(needs.members)
+        cluster.wait_leader()
+        if needs.read_replica:
+            cluster.add_read_replica()
+
     def _plan_setup(self, needs: NemesisNeeds, server: SystemUnderTest, network: Network, members: Path) -> NodeSetup:
         """Return the setup that the members need. Raises CannotRun."""
         if self._workload.needs_sql and not server.serves_sql:
             network.close()
             raise CannotRun(f"{server.name} has no SQL")
+        if self.options.aged and not server.has_read_replicas:
+            network.close()
+            raise CannotRun(f"{server.name} has no read replicas, which the aged state includes")
         if needs.loses_writes and not self._workload.may_lose_writes:
             network.close()
             raise CannotRun(WRITES_LOST)
@@ -205,7 +227,7 @@ class Run:
             network.close()
             raise CannotRun(reason)
         certificates = Certificates(members / "certificates") if secure else None
-        return NodeSetup(needs, self._ledger, certificates, self._workload.login)
+        return NodeSetup(needs, self._ledger, certificates, self._workload.login, self.options.aged)
 
     def _run_clients(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
         sessions = [
@@ -228,6 +250,8 @@ class Run:
             if nemesis.equipment.certificates is not None:
                 tls_result = check_invalid_clients(cluster.nodes, nemesis.equipment.certificates, history)
                 self._results.append(tls_result)
+            if self.options.aged:
+                self._results.append(check_convergence(cluster, RECOVERY_LIMIT_S))
         for session in sessions:
             session.close()
 
@@ -246,16 +270,21 @@ class Run:
         limit_s = self.options.time_limit_s
         end_s = time.monotonic() + limit_s
         longest_s = min(6.0, max(1.0, limit_s / 5))
-        name = self.options.nemesis
+        name, replica = self.options.nemesis, cluster.idle_replica
         if isinstance(nemesis, NoFault):
             self._pause(limit_s, end_s)
             return
         try:
             while self._pause(longest_s / 2, end_s):
                 history.nemesis("start", name)
+                if replica is not None and self._random.random() < REPLICA_OUTAGE_SHARE:
+                    replica.kill()
+                    self._record_detail(f"the read replica {replica.name} is killed", history)
                 self._record_detail(f"{name}: {nemesis.start()}", history)
                 self._pause(nemesis.random.uniform(longest_s / 2, longest_s), end_s)
                 self._record_detail(f"{name} ended: {nemesis.stop()}", history)
+                if replica is not None and not replica.running:
+                    replica.start(wait=False)
                 history.nemesis("stop", name)
                 self._await_service(cluster, end_s)
         except NotReady as late:
@@ -285,7 +314,7 @@ class Run:
         return not self._stopping.wait(max(0.0, min(seconds, left_s))) and left_s > seconds
 
     def _recover(self, cluster: Cluster) -> bool:
-        for node in cluster.nodes:
+        for node in cluster.everyone:
             if not node.running:
                 node.start(wait=False)
         try:
@@ -296,7 +325,7 @@ class Run:
         return True
 
     def _crashes(self, cluster: Cluster) -> list[str]:
-        for node in cluster.nodes:
+        for node in cluster.everyone:
             node.record_crash()
         if self.options.nemesis in NEMESES_ALLOWING_EXITS:
             return []
@@ -315,6 +344,7 @@ class Run:
         outcome = {
             **options,
             "network": network,
+            "age": None if self._age is None else asdict(self._age),
             "verdict": verdict(results, self._errors, crashes),
             "operations": operation_counts(operations),
             "availability": availability(history.events, operations),

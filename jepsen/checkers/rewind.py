@@ -23,6 +23,7 @@ from jepsen.checkers.result import Result, truncate
 from jepsen.history import FAIL, NEMESIS, NEVER, Event, Operation
 
 EPOCH = "epoch"
+RESTORED = "restored"
 """The event whose detail is the Unix time at which it was recorded."""
 STOPPED = "stopped-snapshots"
 """The event that describes the snapshots of stopped members."""
@@ -340,11 +341,12 @@ class _Checker:
 
     def check_branch_points(self) -> None:
         """Check the parent and the branch index of each timeline in the last listing."""
+        origin = next((cluster for _, cluster in self._events(RESTORED)), None)
         for listing in self._listings[-1:]:
             for row in {row["timeline"]: row for row in listing.response}.values():
                 timeline = self._by_cluster.get(row["timeline"])
                 parent = timeline and timeline.parent
-                if timeline is None or (row["parent"] or None) != (parent and parent.cluster):
+                if timeline is None or (row["parent"] or None) != (parent.cluster if parent else origin):
                     self.result.add("wrong parent", truncate(row), listing)
                 elif parent is not None and timeline.inherited is not None:
                     position = {"sql": row["branch_index"]}

@@ -17,5 +17,6 @@ class RenewedCertificates(KillOne):
     def start(self) -> Any:
         certificates = self.equipment.certificates
         assert certificates is not None
-        certificates.renew(self.cluster.names)
-        return {"renewed": self.cluster.names, "killed": super().start()}
+        renewed = [node.name for node in self.cluster.everyone]
+        certificates.renew(renewed)
+        return {"renewed": renewed, "killed": super().start()}

@@ -15,7 +15,7 @@ from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.process import NodeProcess, NotReady
 
 MAX_FLIPS = 3
-START_TIMEOUT_S = 6.0
+START_TIMEOUT_S = 30.0  # includes the repair of a large database
 END_BYTES = 256
 LOG, DATABASE = (".seg", ".wal"), (".sqlite", ".db")
 LEFTOVERS = ("staging", "damaged", "LOCK")

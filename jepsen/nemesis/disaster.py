@@ -60,9 +60,18 @@ class Restore(Nemesis):
             return None
         self._last = None
         founder = self.random.choice(self.cluster.servers)
+        flags = [f"--bump-revision={REVISION_BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
+        self.record(CUT, {"last": last, "had": self._had})
+        if founder.address.data_dir.is_mount():  # `snapshot restore` cannot replace a mount point
+            self.cluster.restore_from(founder, self._file, *flags)
+        else:
+            self._restore_directory(founder, flags)
+            self.cluster.restart_from(founder)
+        return {"founder": founder.name, "flags": flags}
+
+    def _restore_directory(self, founder: NodeProcess, flags: list[str]) -> None:
         founder.erase_data()
         founder.address.data_dir.rmdir()
-        flags = [f"--bump-revision={REVISION_BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
         run_cli(
             "snapshot",
             "restore",
@@ -73,9 +82,6 @@ class Restore(Nemesis):
             *flags,
             f"--initial-advertise-peer-urls={founder.address.peer_url}",
         )
-        self.record(CUT, {"last": last, "had": self._had})
-        self.cluster.restart_from(founder)
-        return {"founder": founder.name, "flags": flags}
 
 
 class Reset(Nemesis):

@@ -45,7 +45,7 @@ class RollingUpgrade(Nemesis):
     needs = NemesisNeeds(released=released.PREVIOUS)
 
     def start(self) -> Any:
-        node = self.random.choice(self.cluster.nodes)
+        node = self.random.choice(self.cluster.everyone)
         if self.random.random() < 0.5:
             node.kill()
         else:

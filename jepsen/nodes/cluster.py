@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness import aging
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from harness.processes import WaitTimeout
@@ -30,6 +31,9 @@ class Cluster:
 
     ``prepare`` is called for each new member before its first start, to set up the mounts,
     preloaded libraries and files that a nemesis needs.
+
+    ``idle_replica`` is the read replica of an aged cluster if clients do not use it. It is not among
+    ``nodes``, from which nemeses choose their minorities and majorities.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class Cluster:
         self.product = product
         self.network = network
         self.directory = directory
+        self.idle_replica: NodeProcess | None = None
         self._ledger = ledger
         self._options = options
         self._prepare = prepare
@@ -69,6 +74,11 @@ class Cluster:
         """The current members, in order of creation."""
         with self._lock:
             return list(self._nodes.values())
+
+    @property
+    def everyone(self) -> list[NodeProcess]:
+        """The current members and the idle replica."""
+        return self.nodes if self.idle_replica is None else [*self.nodes, self.idle_replica]
 
     @property
     def servers(self) -> list[NodeProcess]:
@@ -97,11 +107,12 @@ class Cluster:
     def _pids(self) -> dict[str, int]:
         return {node.name: node.pid for node in list(self._created) if node.running}
 
-    def _create_node(self) -> NodeProcess:
+    def _create_node(self, *, is_founder: bool = False, is_read_replica: bool = False) -> NodeProcess:
         self._created_count += 1
         name = f"n{self._created_count}"
         address = self.network.place(name, self._created_count, self.directory / name)
         node = NodeProcess(address, self._ledger)
+        node.is_founder, node.is_read_replica = is_founder, is_read_replica
         node.environment.update(self.product.environment)
         address.directory.mkdir(parents=True, exist_ok=True)
         self._prepare(node)
@@ -115,7 +126,8 @@ class Cluster:
             # Each member lists itself first, so bootstrapping must not depend on the list's order.
             members = sorted(members, key=lambda member: member is not node)
         everyone = [member.address for member in members]
-        return server.command(node.address, everyone, replace(self._options, joining=joining), SECRET)
+        command = server.command(node.address, everyone, replace(self._options, joining=joining), SECRET)
+        return command + ["--replica"] * node.is_read_replica
 
     def start(self, size: int) -> None:
         """Start the initial members and wait until all serve. Raises NotReady.
@@ -134,6 +146,39 @@ class Cluster:
                 node.wait_serving()
         for node in fresh:
             node.wait_serving()
+
+    def start_aged(self, size: int, data_mib: int, *, uses_replica: bool) -> aging.Age:
+        """Start ``size`` members and a read replica in the aged state, and return its measurements.
+
+        Raises NotReady, also if a property of that state is missing.
+        """
+        founders = [self._create_node(is_founder=True) for _ in range(aging.FOUNDERS)]
+        voters = [self._create_node() for _ in range(size - self.product.has_witness)]
+        replica = self._create_node(is_read_replica=True)
+        first, *joining = [*founders, *voters, replica]
+        try:
+            restore = f"--restore={aging.earlier_backup(data_mib)}"
+            first.start(command=[*self._command(first, [first], joining=False), restore])
+            for node in joining:
+                node.command = self._command(node, [first, node], joining=True)
+                node.start(wait=False)
+            for node in joining:
+                node.wait_ready()
+            age = aging.age(founders, voters, replica)
+            age.verify(data_mib)
+        except (WaitTimeout, aging.NotAged) as reason:
+            raise NotReady(str(reason)) from None
+        for node in founders:
+            node.retire()
+            node.erase_data()
+        for node in voters:  # a member that loses its disk must find the others
+            node.command = self._command(node, voters, joining=len(voters) > 1)
+        with self._lock:
+            self._nodes.update({node.name: node for node in voters + [replica] * uses_replica})
+        self.idle_replica = None if uses_replica else replica
+        if self.product.has_witness:
+            self.add(is_witness=True)
+        return age
 
     def statuses(self) -> dict[str, Any]:
         """Return the status of each member that responds."""
@@ -217,9 +262,8 @@ class Cluster:
 
     def add_read_replica(self) -> None:
         """Join a read replica, and wait until it serves. Raises NotReady."""
-        node = self._create_node()
-        node.is_read_replica = True
-        node.command = [*self._command(node, [*self.servers, node], joining=True), "--replica"]
+        node = self._create_node(is_read_replica=True)
+        node.command = self._command(node, [*self.servers, node], joining=True)
         node.start(wait=False)
         try:
             node.wait_ready()
@@ -231,9 +275,11 @@ class Cluster:
     def restart_from(self, founder: NodeProcess) -> None:
         """Start ``founder`` as a cluster of its own, then erase all others and let them join.
 
-        No member may be running. Returns when all serve. Raises NotReady.
+        Only the idle replica may be running. Returns when all serve. Raises NotReady.
         """
-        others = [node for node in self.nodes if node is not founder]
+        if self.idle_replica is not None:
+            self.idle_replica.retire()  # it may have stopped because the voters lost writes
+        others = [node for node in self.everyone if node is not founder]
         founder.start(wait=False)
         founder.wait_serving()
         for node in others:
@@ -242,11 +288,11 @@ class Cluster:
             node.start(wait=False)
             node.wait_serving()
 
-    def restore_from(self, founder: NodeProcess, source: Path) -> None:
+    def restore_from(self, founder: NodeProcess, source: Path, *flags: str) -> None:
         """Like ``restart_from``, but the founder is erased and restores from ``source``."""
         founder.erase_data()
         command = self._command(founder, [founder], joining=False)
-        founder.command = [*command, f"--restore={source}"]
+        founder.command = [*command, f"--restore={source}", *flags]
         self.restart_from(founder)
         founder.command = command
 

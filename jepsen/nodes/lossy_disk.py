@@ -9,9 +9,9 @@ fsync of the file, and directory entries without an fsync of the directory.
 from __future__ import annotations
 
 import os
+import shutil
 import struct
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -95,7 +95,8 @@ def drop_unsynced(data_dir: Path, journal: Path) -> int:
     for record in entries:
         if record.kind == SYNC:
             covered[record.inode] = max(covered.get(record.inode, 0), record.size)
-    paths = _paths_by_inode(data_dir, journal)
+    former_inodes: dict[int, int] = {}  # of the files that were copied back, by their new inodes
+    paths = _paths_by_inode(data_dir, journal, former_inodes)
     dropped = 0
     for record in reversed(entries):
         if record.kind == SYNC or record.sequence <= covered.get(record.inode, 0):
@@ -104,15 +105,29 @@ def drop_unsynced(data_dir: Path, journal: Path) -> int:
         if record.kind == BYTES:
             _undo_bytes(record, paths)
         else:
-            _undo_names(record)
-            paths = _paths_by_inode(data_dir, journal)
+            _undo_names(record, former_inodes)
+            paths = _paths_by_inode(data_dir, journal, former_inodes)
     return dropped
 
 
-def _paths_by_inode(data_dir: Path, journal: Path) -> dict[int, Path]:
-    kept = journal.parent.glob(f"{journal.name}.kept.*")
-    inside = (path for path in data_dir.rglob("*") if path.is_file())
-    return {path.stat().st_ino: path for path in (*kept, *inside)}
+def _paths_by_inode(data_dir: Path, journal: Path, former_inodes: dict[int, int]) -> dict[int, Path]:
+    """Return the files by the inodes under which the journal knows them."""
+    kept = {_former_inode(path): path for path in journal.parent.glob(f"{journal.name}.kept.*")}
+    inside = {path.stat().st_ino: path for path in data_dir.rglob("*") if path.is_file()}
+    return kept | {former_inodes.get(inode, inode): path for inode, path in inside.items()}
+
+
+def _former_inode(kept: Path) -> int:
+    return int(kept.suffix.removeprefix("."))
+
+
+def _put_back(kept: Path, path: Path, former_inodes: dict[int, int]) -> None:
+    """Undo the removal of a file, unless its space was reused, which makes a removal durable."""
+    if kept.stat().st_dev == path.parent.stat().st_dev:
+        os.link(kept, path)
+    elif kept.stat().st_size <= shutil.disk_usage(path.parent).free:
+        shutil.copy(kept, path)
+        former_inodes[path.stat().st_ino] = _former_inode(kept)
 
 
 def _undo_bytes(record: JournalRecord, paths: dict[int, Path]) -> None:
@@ -125,7 +140,7 @@ def _undo_bytes(record: JournalRecord, paths: dict[int, Path]) -> None:
         file.truncate(record.size)
 
 
-def _undo_names(record: JournalRecord) -> None:
+def _undo_names(record: JournalRecord, former_inodes: dict[int, int]) -> None:
     first, second, kept = record.names()
     assert first is not None
     if record.kind != CREATE:
@@ -135,11 +150,11 @@ def _undo_names(record: JournalRecord) -> None:
         first.unlink(missing_ok=True)
     elif record.kind == UNLINK:
         assert kept is not None
-        with suppress(FileExistsError):
-            os.link(kept, first)
+        if not first.exists():
+            _put_back(kept, first, former_inodes)
     else:
         assert second is not None
         if second.exists():
             second.rename(first)
         if kept is not None:
-            os.link(kept, second)
+            _put_back(kept, second, former_inodes)

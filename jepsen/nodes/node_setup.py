@@ -5,16 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from harness import released
+from harness import aging, released
+from harness.disks import mount_disk
 from harness.etcd_client import Login
 from harness.ledger import ResourceLedger
 from harness.preload import NoCompiler, compile_library
-from harness.products import Address
 from jepsen.nodes import backups
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
@@ -46,7 +45,7 @@ class NemesisNeeds:
     released: str = ""  # the commit of the release that members start on, if any
     loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
     backups: bool = False  # members archive their changes in a shared directory
-    backups_on_data_disk: bool = False  # that directory and the data are on one small disk
+    backups_on_data_disk: bool = False  # the backup directory and the data are on one small disk
     read_replica: bool = False  # a read replica joins the members
 
     def combined_with(self, other: NemesisNeeds) -> NemesisNeeds:
@@ -80,7 +79,7 @@ def why_cannot_run(
         return "mounting a small disk needs root"
     if needs.packets and not can_lose_packets:
         return "packets can be lost only between network namespaces"
-    if needs.read_replica and not product.name.startswith("dqlite with ") and product.name != "dqlite":
+    if needs.read_replica and (product.has_witness or not product.has_read_replicas):
         return f"{product.name} does not run with a read replica"
     if needs.released:
         if product.name != "dqlite":
@@ -106,8 +105,17 @@ class NodeSetup:
     ledger: ResourceLedger
     certificates: Certificates | None = None
     login: Login | None = None
+    is_aged: bool = False
     disks: dict[str, LossyDisk] = field(default_factory=dict)
     clocks: dict[str, WallClock] = field(default_factory=dict)
+
+    @property
+    def aged_data_mib(self) -> int:
+        """How much data an aged cluster starts with.
+
+        The previous release needs room for a second copy to catch up, and each rewind reads all data.
+        """
+        return aging.SMALL_DATA_MIB if self.needs.backups or self.needs.released else aging.LARGE_DATA_MIB
 
     def prepare(self, node: NodeProcess) -> None:
         """Prepare a member before its first start."""
@@ -119,12 +127,11 @@ class NodeSetup:
             node.flags = self.certificates.issue(node.name, node.address.host)
             node.credentials = self.certificates.credentials()
             node.client_files = self.certificates.client_files()
-        if self.needs.backups_on_data_disk:
-            _share_small_disk(node.address, self.ledger)
-        if self.needs.backups:
+        if node.is_founder:
+            return
+        self._mount_disk(node)
+        if self.needs.backups and not node.is_read_replica:
             node.flags = [*node.flags, *backups.attach(node.address)]
-        if self.needs.small_disk:
-            mount_small_disk(node.address.data_dir, self.ledger)
         preload: list[str] = []
         if self.needs.disk_shim:
             disk = LossyDisk(node.address.data_dir)
@@ -142,24 +149,22 @@ class NodeSetup:
         if preload:
             node.environment["LD_PRELOAD"] = ":".join(preload)
 
-
-def mount_small_disk(directory: Path, ledger: ResourceLedger) -> None:
-    """Mount a file system of bounded size on a data directory."""
-    directory.mkdir(parents=True, exist_ok=True)
-    ledger.add("mounts", str(directory))
-    command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_BYTES}", "jepsen", str(directory)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"no small disk: {done.stderr.strip()}")
-
-
-def _share_small_disk(address: Address, ledger: ResourceLedger) -> None:
-    """Put the data directory of a cluster's only member, and the backup directory, on one small disk."""
-    disk = address.directory / "disk"
-    mount_small_disk(disk, ledger)
-    for link in (address.data_dir, address.directory.parent / backups.DIRECTORY):
-        (disk / link.name).mkdir(0o700)
-        link.symlink_to(disk / link.name)
+    def _mount_disk(self, node: NodeProcess) -> None:
+        """Give a member a small disk if the run needs one, and link the directories that belong on it."""
+        address = node.address
+        has_backups = self.needs.backups_on_data_disk and not node.is_read_replica
+        links = [address.directory.parent / backups.DIRECTORY] * has_backups
+        if self.is_aged and os.geteuid() == 0:
+            disk = aging.mount_used_disk(address, self.aged_data_mib, self.ledger)
+        elif has_backups:
+            disk = address.directory / "disk"
+            mount_disk(disk, SMALL_DISK_BYTES, self.ledger)
+            links.append(address.data_dir)
+        elif self.needs.small_disk:
+            mount_disk(address.data_dir, SMALL_DISK_BYTES, self.ledger)
+        for link in links:
+            (disk / link.name).mkdir(0o700)
+            link.symlink_to(disk / link.name)
 
 
 def free_bytes(directory: Path) -> int:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
 
-from harness import REPOSITORY
+from harness import REPOSITORY, disks
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from harness.processes import POLL_S, STOP_TIMEOUT_S, ServerProcess
@@ -41,6 +40,7 @@ class NodeProcess(ServerProcess):
         self.client_files: dict[str, str] = {}
         self.is_witness = False  # it votes and serves no clients
         self.is_read_replica = False  # it serves only SQL, and does not vote
+        self.is_founder = False  # it leaves an aged cluster before the clients start
         self.paused = False
         self.crashes: list[str] = []
         self._exit_expected = False
@@ -153,5 +153,4 @@ class NodeProcess(ServerProcess):
 
     def erase_data(self) -> None:
         """Empty the data directory without removing it, since it may be a mount point."""
-        for path in self.address.data_dir.iterdir():
-            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+        disks.erase(self.address.data_dir)

@@ -17,8 +17,10 @@ SECRET = "jepsen-token"
 WITH_WITNESS = "dqlite-witness"
 RELEASE = "dqlite-released"
 THIRD_RELEASE = "dqlite-0.3.0"
-RELEASE_COMMITS = {RELEASE: released.SECOND, THIRD_RELEASE: released.THIRD}
+FOURTH_RELEASE = "dqlite-0.4.0"
+RELEASE_COMMITS = {RELEASE: released.SECOND, THIRD_RELEASE: released.THIRD, FOURTH_RELEASE: released.FOURTH}
 """The releases that show whether a checker finds a known defect."""
+PRODUCT_NAMES = ("dqlite", WITH_WITNESS, *RELEASE_COMMITS, Etcd.name, DebianEtcd.name)
 SERVER_OPTIONS = Options(heartbeat_ms=100, election_ms=1000, snapshot_count=10_000)
 """The server settings that a run starts from."""
 
@@ -34,6 +36,11 @@ class SystemUnderTest:
     uses_libc: bool
     serves_sql: bool
     has_witness: bool = False  # the last member is a witness
+
+    @property
+    def has_read_replicas(self) -> bool:
+        """Whether a server can join with ``--replica``."""
+        return self.serves_sql and self.name not in (RELEASE, THIRD_RELEASE)
 
 
 class PatchedDqlite(Dqlite):
@@ -82,4 +89,4 @@ def find_product(
         return _etcd(Etcd())
     if name == DebianEtcd.name:
         return _etcd(DebianEtcd())
-    raise ValueError(f"no such product: {name} (dqlite, {WITH_WITNESS}, {RELEASE}, {THIRD_RELEASE}, etcd, etcd-debian)")
+    raise ValueError(f"no such product: {name} ({', '.join(PRODUCT_NAMES)})")

@@ -19,7 +19,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/sendfile.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/types.h>
 #include <sys/uio.h>
 #include <unistd.h>
@@ -180,13 +182,30 @@ static void absolute(int dirfd, const char *path, char *out) {
     if ((size_t)snprintf(out, PATH_MAX, "%s/%s", base, path) >= PATH_MAX) die("long path");
 }
 
+/* This makes system calls directly, because the caller holds the lock that the wrappers take. */
+static void copy_file(const char *path, const char *copy) {
+    int from = (int)syscall(SYS_openat, AT_FDCWD, path, O_RDONLY | O_CLOEXEC);
+    int to = (int)syscall(SYS_openat, AT_FDCWD, copy, O_CREAT | O_TRUNC | O_WRONLY | O_CLOEXEC, 0600);
+    ssize_t sent;
+    do sent = sendfile(to, from, NULL, 1 << 30);
+    while (sent > 0);
+    if (sent < 0) die("copying a file");
+    syscall(SYS_close, from);
+    syscall(SYS_close, to);
+}
+
+/* Saves a file under a name that ends with its inode. If the data directory has a disk of its own,
+ * the file is copied, so that its removal frees space there. */
 static void keep_file(const char *path, char *kept) {
+    struct stat now;
     kept[0] = 0;
-    if (access(path, F_OK) != 0) return;
-    unsigned long long number = sequence + 1;
-    if ((size_t)snprintf(kept, PATH_MAX, "%s%llu", backup_prefix, number) >= PATH_MAX)
+    if (stat(path, &now) != 0) return;
+    unsigned long long number = sequence + 1, inode = now.st_ino;
+    if ((size_t)snprintf(kept, PATH_MAX, "%s%llu.%llu", backup_prefix, number, inode) >= PATH_MAX)
         die("long path");
-    if (link(path, kept) != 0) die("keeping a file");
+    if (link(path, kept) == 0) return;
+    if (errno != EXDEV) die("keeping a file");
+    copy_file(path, kept);
 }
 
 #define CHANGE(fd, offset, count, call) \

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import sql_pb2 as sql
+from harness import aging
 from harness.etcd_client import EtcdClient, RpcFailed
 from jepsen.checkers.databases import check_databases
 from jepsen.checkers.result import Result
@@ -129,7 +130,7 @@ def _manage(kind: Any, _session: Session, client: EtcdClient, name: str, **field
 
 def _list(_session: Session, client: EtcdClient, _name: str) -> dict[str, int]:
     listed = client.call(sql.ListDatabasesRequest(), TIMEOUT_S).databases
-    return {database.name: database.quota_bytes for database in listed}
+    return {database.name: database.quota_bytes for database in listed if database.name != aging.DATABASE}
 
 
 def _swap(session: Session, client: EtcdClient, name: str, value: int) -> list[int | None]:

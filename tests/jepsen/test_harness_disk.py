@@ -5,12 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from harness.disks import mount_disk
+from harness.ledger import ResourceLedger
 from harness.preload import compile_library
 from jepsen.nodes.lossy_disk import SOURCE, LossyDisk
+from tests.kit.requirements import MOUNTS
 
 WRITER = """
 import os, signal, sys
@@ -23,13 +28,16 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-@pytest.fixture
-def disk(tmp_path: Path) -> LossyDisk:
+@pytest.fixture(params=["shared disk", pytest.param("own disk", marks=pytest.mark.requires(MOUNTS))])
+def disk(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LossyDisk]:
     compile_library(SOURCE)
     (tmp_path / "data").mkdir()
-    lossy = LossyDisk(tmp_path / "data")
-    lossy.lossy = True
-    return lossy
+    with closing(ResourceLedger.claim()) as ledger:
+        if request.param == "own disk":
+            mount_disk(tmp_path / "data", 64 << 20, ledger)
+        lossy = LossyDisk(tmp_path / "data")
+        lossy.lossy = True
+        yield lossy
 
 
 def crash(disk: LossyDisk, changes: str) -> dict[str, bytes]:

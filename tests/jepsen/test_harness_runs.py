@@ -96,3 +96,14 @@ def test_a_short_run_is_valid(
     assert outcome["availability"]["faults"] >= 1
     operations = pair_events(read_history(outcome["history"]))
     assert len(operations) == outcome["operations"]["total"]
+
+
+@pytest.mark.process
+@pytest.mark.requires(MOUNTS)
+def test_a_short_run_from_the_aged_state_is_valid(tmp_path: Path) -> None:
+    outcome = execute(Options("kv", "snapshot", time_limit_s=15.0, report=False, directory=tmp_path / "run", aged=True))
+    results = {each["checker"]: each for each in outcome["results"]}
+    assert outcome["verdict"] == "valid", (outcome["seed"], results, outcome["errors"], outcome["crashes"])
+    assert not outcome["age"]["second_copy_fits"]
+    assert outcome["operations"]["ok"] > 20
+    assert len(results["convergence"]["stats"]["compared"]) == 4

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.result import Result
-from jepsen.checkers.rewind import EPOCH, FILLED, STOPPED, check_rewinds, from_ranges, to_ranges
+from jepsen.checkers.rewind import EPOCH, FILLED, RESTORED, STOPPED, check_rewinds, from_ranges, to_ranges
 from jepsen.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, pair_events
 
 
@@ -154,6 +154,14 @@ def test_a_listing_must_show_the_true_branch_point(fields: dict[str, Any], kind:
     history = two_timelines()
     history.list_windows(WINDOWS[1] | fields)
     assert history.check().kinds() == {kind}
+
+
+@pytest.mark.parametrize(("parent", "kinds"), [("origin", set()), ("", {"wrong parent"})])
+def test_the_first_timeline_of_a_restored_cluster_has_a_parent(parent: str, kinds: set[str]) -> None:
+    history = two_timelines()
+    history.action(RESTORED, "origin")
+    history.list_windows(WINDOWS[0] | {"parent": parent})
+    assert history.check().kinds() == kinds
 
 
 @pytest.mark.parametrize(
