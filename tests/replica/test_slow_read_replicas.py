@@ -101,17 +101,34 @@ def test_a_slow_snapshot_does_not_delay_a_joining_voter(tmp_path: Path, seed: in
 
 
 @pytest.mark.extended
-def test_a_leader_without_space_for_a_replicas_snapshot_keeps_leading(tmp_path: Path) -> None:
+def test_a_leader_with_a_full_disk_sends_a_replicas_snapshot_and_keeps_leading(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, replica = leader_of(cluster), await offline_replica(cluster)
         term, free_bytes = leader.replica.term, leader.disk.free
         leader.disk.free -= leader.replica.space_report().available_bytes - (1 << 20)
         await replica.start()
         await asyncio.sleep(70)
-        assert (leader.replica.term, replica.snapshots_received) == (term, 0)
+        assert (leader.replica.term, replica.snapshots_received) == (term, 1)
         leader.disk.free = free_bytes
         await asyncio.sleep(3)
         await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_a_leader_that_is_short_of_space_retains_its_newest_segment_for_a_snapshot(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, replica = leader_of(cluster), await offline_replica(cluster)
+        leader.disk.free = leader.replica.space_report().floors.sql_bytes + LIMITS.catch_up_bytes // 2
+        await replica.start()
+        speed_up = slow_down(replica, "file", CHUNK_S)
+        await cluster.wait_for(lambda: is_receiving(cluster, replica), "a transfer")
+        for number in range(20):
+            await put(leader, b"key", b"%d" % number)
+            await asyncio.sleep(1)
+        speed_up()
+        await assert_identical(cluster)
+        assert replica.snapshots_received == 1
 
     run_scenario(tmp_path, scene, limits=LIMITS)
 

@@ -208,8 +208,10 @@ class CatalogChangeApplier:
         floor = self._snapshot_floor()
         if floor is not None:
             index = min(index, floor)
-        if not self.low_space_trim_index and (floor := self._learner_floor()) is not None:
+        if (floor := self._learner_floor()) is not None:
             oldest = self._storage.last_index_to_compact(base, base, limits.max_learner_retention_bytes)
+            if self.low_space_trim_index:  # only the newest segment can be retained at no cost
+                oldest = max(oldest, self._storage.last_index_of_older_segments())
             index = min(index, max(floor, oldest))
         if self.archived_index is not None:
             oldest = self._storage.last_index_to_compact(base, base, MAX_ARCHIVER_RETENTION_BYTES)
