@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
+from typing import Any
 
 from tests.kit.simulation.aging import AgedCluster
 from tests.kit.simulation.cluster import SimCluster, SimReplica
@@ -18,6 +20,13 @@ from tests.kit.simulation.scenarios import (
 )
 
 
+class KeepDurableLengths(random.Random):
+    """A ``Random`` with which a power cut undoes every truncation that was not synced."""
+
+    def choice(self, seq: Any) -> Any:
+        return seq[-1]
+
+
 def damage_archive(member: SimReplica) -> None:
     path = next(path for path in member.disk.files() if "/archive0" in path and path.endswith(".sqlite"))
     member.disk.flip(path, 100_000)
@@ -29,6 +38,9 @@ def test_a_file_is_replaced_in_place_on_a_disk_too_full_for_temporary_files(tmp_
         victim.disk.capacity = int(victim.disk.used_bytes() / 0.8)
         damage_archive(victim)
         await cluster.wait_for(lambda: victim.parts.counters.repaired_databases, "a repair")
+        victim.disk._random = KeepDurableLengths()
+        await victim.crash()
+        assert victim.disk.used_bytes() < 0.85 * victim.disk.capacity  # the damaged file has not come back
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, kind=AgedCluster)

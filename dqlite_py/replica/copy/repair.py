@@ -226,8 +226,10 @@ class FileRepairer:
             for member_id in others:
                 try:
                     received = await self._fetch(member_id, hosted, size_bytes)
-                    await self._wait_until_applied(received.base.index, member_id)
+                    await self._wait_until_applied(hosted, received.base.index, member_id)
                 except (OutcomeUnknown, RequestRefused, DiskFull) as refusal:
+                    if hosted not in self._databases.hosted:
+                        return await self._clean_up(hosted)
                     refusals.append(refusal)
                     if isinstance(refusal, SnapshotDamaged) or (
                         isinstance(refusal, RequestTimeout) and self._needs_our_snapshot(member_id)
@@ -286,6 +288,8 @@ class FileRepairer:
         await self._env.file_worker.run(lambda: self._env.file_disk.open(path, create=True).close())
         offset, hasher = 0, sha256()
         while True:
+            if hosted not in self._databases.hosted:
+                raise DatabaseNotFound  # dropped, or discarded for a snapshot that needs this space
             request = msgpack.packb([number, offset])
             data = await call(member_id, "copy.piece", request, _CHUNK_TIMEOUT_S)
             if not data:
@@ -319,15 +323,15 @@ class FileRepairer:
         self._env.file_disk.sync_dir(self._directory)
 
     # --- installing the copy ----------------------------------------------------------------------
-    async def _wait_until_applied(self, index: int, source_id: int) -> None:
+    async def _wait_until_applied(self, hosted: HostedDatabase, index: int, source_id: int) -> None:
         """Wait until this member has applied ``index``, which the source of a copy has applied already.
 
         A new leader may be unable to commit without a voter whose snapshot waits for this repair. If
         its log has the source's last entry, both logs agree up to there, so its entry ``index`` is
-        committed. Raises the errors of a peer call.
+        committed. The wait ends early if the database is dropped or discarded. Raises the errors of a peer call.
         """
         raft = self._driver.raft
-        while self._env.applied.index < index:
+        while self._env.applied.index < index and hosted in self._databases.hosted:
             if raft.role is Role.LEADER and raft.commit < index:
                 response = await self._transport.call(source_id, log_extent.LOG_EXTENT_CALL, b"", _CHUNK_TIMEOUT_S)
                 source = log_extent.decode(response)
@@ -344,7 +348,7 @@ class FileRepairer:
         recovered like a crash during a checkpoint. The caller has waited until its base is applied.
         """
         async with self._checkpointer.lock, self._env.applied.lock:
-            if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
+            if hosted not in self._databases.hosted:
                 return  # the database was dropped, or a snapshot has replaced it
             await self._driver.persist_commit_index_retrying(self._env.applied.index)
             await self._applier.replace_database(hosted, received.path, received.base, received.checksums.checksums)

@@ -83,4 +83,12 @@ class RepairSpace:
             hosted.damage.unusable_file_error = hosted.damage.unusable_file_error or error  # this ends its checkpoints
             page_count = hosted.db.file_size_bytes // page_size
             await hosted.checkpoint_worker.run(partial(hosted.db.checksums.reject_unknown, page_count))
-            await self._env.file_worker.run(partial(truncate_file, self._env.file_disk, path, page_size))
+            await self._env.file_worker.run(partial(self._truncate_durably, path, page_size))
+
+    def _truncate_durably(self, path: str, size_bytes: int) -> None:
+        """Shorten a file, if it exists, so that no power cut can bring it back beside its replacement."""
+        disk = self._env.file_disk
+        if disk.exists(path):
+            truncate_file(disk, path, size_bytes)
+            with closing(disk.open(path)) as file:
+                file.fdatasync()
