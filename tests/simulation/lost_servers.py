@@ -126,6 +126,8 @@ class LostServers:
         if self._rng.random() < 0.3:
             await self._restart(self._witness)
         await _retry(lambda: heir.replica.promote_member(joiner.number))
+        # A promotion takes effect when it is applied. Until then, the cluster still depends on its only server.
+        await self._cluster.wait_for(lambda: not joiner.replica.is_learner, "the new server learns of its promotion")
         self._servers.append(joiner)
 
 

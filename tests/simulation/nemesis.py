@@ -266,7 +266,11 @@ class Nemesis:
     def _is_last(self, victim: SimServer) -> bool:
         """Return whether this member may have the only intact copy of a database."""
         others = self._others(victim)
-        return not others or any(other.is_damaged for other in others)
+        if any(other.is_damaged for other in others):
+            return True
+        if self.world.disk_capacity_bytes:  # a member that needs a snapshot overwrites its files
+            return not any(other.replica.applied_index + 1 >= victim.first_index for other in others if other.hosted)
+        return not others
 
     async def rot_page(self, victim: SimServer) -> None:
         """Flip a bit in a running member's database file. Any read of the page must detect it."""

@@ -131,6 +131,9 @@ class _Aging:
         for _ in range(self._rng.randint(MIN_ELECTIONS, 2 * MIN_ELECTIONS)):
             await self._write()
             await _on_leader(cluster, lambda leader: leader.replica.transfer_leadership(0))
+        # The term floor relies on less than one election per second, on average.
+        clock = founder.parts.seams.clock
+        await cluster.wait_for(lambda: clock.wall_s() > founder.replica.term + 2, "the clock passes the term")
         await _add_voter(cluster, voters[0])
         await self._remove(founder)
         await self._remove(second)
