@@ -22,6 +22,7 @@ from dqlite_py.errors import (
     Fatal,
     InvalidDatabaseName,
     LeaderChanged,
+    NoLeader,
     NotLeader,
     ReadInterrupted,
     ReadOvertaken,
@@ -154,6 +155,15 @@ class UserDatabases:
         hosted = self._databases.hosted
         statuses = [one.status() for one in hosted if one.record.name != PRIMARY_DATABASE]
         return sorted(statuses, key=lambda status: status.name)
+
+    async def wait_open(self) -> None:
+        """Wait for the end of a replay or of a snapshot's installation, during which databases are missing.
+
+        Raises NoLeader while the databases are discarded for a snapshot, whose transfer may take hours.
+        """
+        if self._databases.discarded_for:
+            raise NoLeader
+        await self._databases.primary_open.wait()
 
     def _find(self, name: str) -> HostedDatabase:
         hosted = self._databases.find_by_name(name)
@@ -340,7 +350,7 @@ class UserDatabases:
         DatabaseNotFound.
         """
         while True:
-            await self._databases.primary_open.wait()  # during a replay or an installation, databases are missing
+            await self.wait_open()
             hosted = self._find(name)
             try:
                 with self._env.tasks.stop_on_fatal():
@@ -360,7 +370,7 @@ class UserDatabases:
         query is interrupted after it has sent rows.
         """
         while True:
-            await self._databases.primary_open.wait()
+            await self.wait_open()
             hosted = self._find(name)
             streaming = StreamingQuery(
                 hosted, query, self._env.workers.call_on_loop, partial(self._has_wal_capacity, hosted)
@@ -380,7 +390,7 @@ class UserDatabases:
         The caller runs the snapshot's queries within ``stream``, and must close it. See
         ``Database.open_read_snapshot``. Raises DatabaseNotFound or RequestTimeout.
         """
-        await self._databases.primary_open.wait()
+        await self.wait_open()
         try:
             # The lock ensures that no entry is half applied, so the index matches the pages.
             async with asyncio.timeout(self._env.limits.request_timeout_s), self._env.applied.lock:
@@ -457,6 +467,6 @@ class UserDatabases:
 
         See ``DatabaseExporter.copy`` for the errors.
         """
-        await self._databases.primary_open.wait()
+        await self.wait_open()
         with self._env.tasks.stop_on_fatal():
             return await self._exporter.retry_after_repair(lambda: self._exporter.copy(lambda: self._find(name)))

@@ -412,11 +412,12 @@ class SqlService:
         elif request.consistency == pb.BOUNDED:
             await self.freshness.wait_bounded_staleness(request.max_staleness_ms / 1000)
         if request.consistency != pb.LINEARIZABLE and self._is_missing(request.database):
+            await self._replica.databases.wait_open()
             # Another client may just have created it. Without a leader, this member's own view stands.
             with suppress(TimeoutError, errors.NoLeader, errors.OutcomeUnknown):
                 async with asyncio.timeout(_CATCH_UP_S):
                     await self.freshness.wait_linearizable()
-            await self._replica.wait_ready()  # while a snapshot is installed, the database has no version
+            await self._replica.databases.wait_open()  # while a snapshot is installed, the database has no version
 
     def _is_missing(self, name: str) -> bool:
         return name != KEYSPACE_DATABASE and self._replica.databases.last_write_index(name) < 0
@@ -551,7 +552,7 @@ class SqlService:
 
     async def list_databases(self, caller: Caller | None, *, local: bool = False) -> pb.ListDatabasesResponse:
         """Return the databases that the caller may read, ordered by name. A ``local`` list needs no leader."""
-        await (self._replica.wait_ready() if local else self.freshness.wait_linearizable())
+        await (self._replica.databases.wait_open() if local else self.freshness.wait_linearizable())
         state = await self._auth_cache.committed_state()
         response = pb.ListDatabasesResponse()
         for status in self._replica.databases.list_databases():

@@ -8,9 +8,10 @@ import pytest
 
 from dqlite_py.errors import NoLeader
 from dqlite_py.kv.hashkv import CorruptionChecker
-from dqlite_py.pb import rpc_pb2
+from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
-from tests.kit.simulation.scenarios import assert_identical, isolate, run_scenario
+from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, run_scenario
+from tests.kit.simulation.sql_cluster import NAME, SqlCluster, query, statement
 from tests.replica.test_catch_up_space import LIMITS, fill, leave_behind, start_overwriting
 
 
@@ -35,6 +36,25 @@ def test_local_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_
         assert (await member.kv.range(request)).count == 30
 
     run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_local_sql_is_refused_so_that_clients_try_another_server(tmp_path):
+    async def scene(cluster):
+        await leader_of(cluster).replica.databases.create(NAME)
+        member = await interrupt_overwriting(cluster)
+        request = sql_pb2.QueryRequest(database=NAME, statement=statement("SELECT 1"), consistency=sql_pb2.LOCAL)
+        for read in (
+            lambda: member.sql.query(request, None),
+            lambda: member.sql.query_unary(request, None),
+            lambda: member.sql.list_databases(None, local=True),
+            lambda: member.replica.databases.copy(NAME),
+        ):
+            with pytest.raises(NoLeader):
+                await read()
+        await assert_identical(cluster)
+        assert (await query(member, "SELECT 1", consistency=sql_pb2.LOCAL))[0] == [1]
+
+    run_scenario(tmp_path, scene, limits=LIMITS, kind=SqlCluster)
 
 
 def test_the_initial_corruption_check_passes_without_databases(tmp_path):
