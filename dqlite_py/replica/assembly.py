@@ -268,7 +268,9 @@ class ReplicaComponents:
         self.installer = SnapshotInstaller(
             env, self.snapshot_receiver, databases, checkpointer, self.applier, changes, leadership
         )
-        self.repairer = FileRepairer(env, databases, self.applier, checkpointer, membership, driver, transport)
+        self.repairer = FileRepairer(
+            env, databases, self.applier, checkpointer, membership, driver, transport, self._snapshot_space
+        )
         self.repair_source = RepairSource(env, databases, self.exporter)
         self.scrubber = PageScrubber(env, databases, changes, checkpointer)
         self.user_databases = UserDatabases(env, databases, leadership, driver, self.router, self.exporter)

@@ -78,7 +78,9 @@ def new_sink(disk: SimulatedDisk, worker: Any = None) -> SnapshotReceiver:
     )
     worker = worker or InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
-    space: Any = SimpleNamespace(make_room=lambda _: asyncio.sleep(0), adopt_discarded_files=lambda *_: None)
+    space: Any = SimpleNamespace(
+        make_room=lambda _: asyncio.sleep(0), adopt_discarded_files=lambda *_: None, expect=lambda _: None
+    )
     return SnapshotReceiver(partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases, space)
 
 

@@ -19,6 +19,7 @@ import msgpack
 
 from dqlite_py.errors import (
     ConnectionLost,
+    CopyAborted,
     CorruptFile,
     DamagedPage,
     DatabaseNotFound,
@@ -35,7 +36,7 @@ from dqlite_py.errors import (
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import Role
+from dqlite_py.raft import ProgressState, Role
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus import log_extent
@@ -43,6 +44,7 @@ from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import DatabaseExporter
 from dqlite_py.replica.copy.repair_space import RepairSpace
+from dqlite_py.replica.copy.snapshot_space import SnapshotSpace
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.members.membership import MembershipChanger
@@ -81,9 +83,9 @@ class RepairSource:
         damaged too, or RequestTimeout if this member does not apply the requested index in time.
         """
         creation_index, index = msgpack.unpackb(payload)
+        await self._env.applied.wait_within(index, _CATCH_UP_TIMEOUT_S)
         if self._databases.discarded_for:
             raise PeerFailed(detail="the member is receiving a snapshot")
-        await self._env.applied.wait_within(index, _CATCH_UP_TIMEOUT_S)
 
         def find() -> HostedDatabase:
             hosted = self._databases.find_by_creation_index(creation_index)
@@ -153,6 +155,7 @@ class FileRepairer:
     _membership: MembershipChanger
     _driver: RaftDriver
     _transport: PeerTransport
+    _snapshots: SnapshotSpace
 
     def __post_init__(self) -> None:
         self._directory = f"{self._env.directory}/{REPAIR_DIRECTORY}"
@@ -228,8 +231,9 @@ class FileRepairer:
                     received = await self._fetch(member_id, hosted, size_bytes)
                     await self._wait_until_applied(hosted, received.base.index, member_id)
                 except (OutcomeUnknown, RequestRefused, DiskFull) as refusal:
+                    await self._clean_up(hosted)
                     if hosted not in self._databases.hosted:
-                        return await self._clean_up(hosted)
+                        return None
                     refusals.append(refusal)
                     if isinstance(refusal, SnapshotDamaged) or (
                         isinstance(refusal, RequestTimeout) and self._needs_our_snapshot(member_id)
@@ -263,18 +267,19 @@ class FileRepairer:
     def _needs_our_snapshot(self, member_id: int) -> bool:
         """Return whether this member leads and the given member is so far behind that it needs a snapshot.
 
-        A leader with a damaged database file cannot make that snapshot.
+        A leader with a damaged database file cannot make that snapshot, but a running transfer may still succeed.
         """
         progress = self._driver.raft.progress.get(member_id)
         if progress is None or self._driver.raft.role is not Role.LEADER:  # only a leader tracks progress
             return False
-        return progress.match + 1 < self._driver.storage.first_index()
+        return progress.state is not ProgressState.SNAPSHOT and progress.match + 1 < self._driver.storage.first_index()
 
     # --- fetching the copy ------------------------------------------------------------------------
     async def _fetch(self, member_id: int, hosted: HostedDatabase, about_bytes: int) -> FetchedDatabaseFile:
         """Download a database file from a member and verify its SHA-256."""
         record, call = hosted.record, self._transport.call
         path = f"{self._directory}/{record.file_name}"
+        self._yield_to_snapshot()
         # Check the space first, or the source would read the whole file on every futile attempt.
         await self._space.must_discard(hosted, path, about_bytes)
         request = msgpack.packb([record.creation_index, self._env.applied.index])
@@ -283,6 +288,7 @@ class FileRepairer:
         received = FetchedDatabaseFile(
             path, BaseIndex(index=index, last_write_index=last_write_index), StreamingChecksums(record.page_size)
         )
+        self._yield_to_snapshot()
         if await self._space.must_discard(hosted, path, size_bytes):  # the source has just verified its file
             await self._space.discard(hosted)
         await self._env.file_worker.run(lambda: self._env.file_disk.open(path, create=True).close())
@@ -294,6 +300,7 @@ class FileRepairer:
             data = await call(member_id, "copy.piece", request, _CHUNK_TIMEOUT_S)
             if not data:
                 break
+            self._yield_to_snapshot()
             hasher.update(data)
             await self._env.file_worker.run(partial(self._write, received, data, offset))
             offset += len(data)
@@ -302,6 +309,11 @@ class FileRepairer:
             raise PeerFailed(detail=f"the copy of {record.name} does not match its SHA-256")
         await self._env.file_worker.run(partial(self._sync, path))
         return received
+
+    def _yield_to_snapshot(self) -> None:
+        """Raise CopyAborted if this member needs a snapshot. A copy would wait for it while occupying its space."""
+        if self._snapshots.is_snapshot_expected():
+            raise CopyAborted(detail="a snapshot is about to replace the damaged file")
 
     def _remove(self, path: str) -> None:
         """Delete the temporary file that a repair downloaded, if it still exists."""
@@ -332,6 +344,7 @@ class FileRepairer:
         """
         raft = self._driver.raft
         while self._env.applied.index < index and hosted in self._databases.hosted:
+            self._yield_to_snapshot()
             if raft.role is Role.LEADER and raft.commit < index:
                 response = await self._transport.call(source_id, log_extent.LOG_EXTENT_CALL, b"", _CHUNK_TIMEOUT_S)
                 source = log_extent.decode(response)

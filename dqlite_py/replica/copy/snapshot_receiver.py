@@ -295,6 +295,7 @@ class SnapshotReceiver:
         incoming = self._incoming
         if incoming is None or (incoming.header.index, incoming.header.term) != (index, term):
             raise PeerFailed(detail="the member is not receiving this snapshot")
+        self._space.expect(incoming.header)
         return incoming
 
     def can_install_snapshot(self, message: Message) -> bool:

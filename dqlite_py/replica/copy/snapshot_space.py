@@ -5,12 +5,13 @@ Invariant "safe discard" says when a member may give up its databases.
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 from dqlite_py.errors import CopyRefused, DiskFull, OutcomeUnknown, PeerFailed, RequestRefused, SnapshotDamaged
+from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.journal.discard_marker import MARKER_FILE, MissingEntry
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
@@ -28,13 +29,14 @@ from dqlite_py.seams import Disk
 
 _CHECKSUM_BYTES_PER_PAGE: Final = 8  # in both checksum files
 _WITNESS_TIMEOUT_S: Final = 2.0
+_EXPECT_S: Final = 10.0  # how long a snapshot is expected after the sender's latest call
 _MAX_SERVERS_THAT_NEED_A_WITNESS: Final = 2  # with more, every quorum has two servers
 
 
 class _Room(NamedTuple):
     """The space for a snapshot on this member's disk."""
 
-    free_bytes: int  # including what an earlier transfer occupies
+    free_bytes: int  # including what an earlier transfer or a repair occupies
     own_bytes: int  # the additional space that discarding the databases would provide
     floors: FreeSpaceFloors
 
@@ -56,8 +58,17 @@ class SnapshotSpace:
     _leadership: Leadership
 
     def __post_init__(self) -> None:
+        self._expected_index, self._expected_until_s = 0, 0.0
         if self._databases.discarded_for:
             self._report_discard()
+
+    def expect(self, header: SnapshotHeader) -> None:
+        """Record that a leader is offering or sending a snapshot."""
+        self._expected_index, self._expected_until_s = header.index, self._env.clock.now_s() + _EXPECT_S
+
+    def is_snapshot_expected(self) -> bool:
+        """Return whether a snapshot is about to replace all databases. Repairs then give up their disk space."""
+        return self._expected_index > self._raft.commit and self._env.clock.now_s() < self._expected_until_s
 
     def _report_discard(self) -> None:
         """Report the lack of databases until a snapshot is installed. The leader reports only a running transfer."""
@@ -91,6 +102,7 @@ class SnapshotSpace:
         """Return whether the snapshot is to take the place of the databases. Raises CopyRefused or PeerFailed."""
         if self._raft.has_unstable_snapshot:
             raise PeerFailed(detail="the member is still installing another snapshot")
+        self.expect(header)
         pages = sum(file.size_bytes // file.page_size for file in header.files)
         needed_bytes, room = header.size_bytes + pages * _CHECKSUM_BYTES_PER_PAGE, await self._measure()
         fits = needed_bytes <= room.free_bytes
@@ -123,7 +135,10 @@ class SnapshotSpace:
     async def _measure(self) -> _Room:
         databases, disk, directory = self._databases, self._env.file_disk, self._env.directory
         own_bytes = sum(hosted.db.file_size_bytes for hosted in databases.hosted)
-        expendable = [databases.generation_directory(databases.generation + 1)]
+        # A file that cannot be opened is hosted on a placeholder.
+        paths = {databases.file_path(databases.generation, hosted.record) for hosted in databases.hosted}
+        unopened = sorted(paths - {hosted.db.path for hosted in databases.hosted})
+        expendable = [databases.generation_directory(databases.generation + 1), f"{directory}/{REPAIR_DIRECTORY}"]
         if databases.discarded_for:
             expendable += [databases.generation_directory(databases.generation), databases.quarantine_directory]
 
@@ -131,7 +146,7 @@ class SnapshotSpace:
             free_bytes = disk.free_bytes(directory) + sum(_directory_bytes(disk, one) for one in expendable)
             damaged_bytes = _directory_bytes(disk, databases.quarantine_directory) if own_bytes else 0
             floors = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory))
-            return _Room(free_bytes, own_bytes + damaged_bytes, floors)
+            return _Room(free_bytes, own_bytes + damaged_bytes + _files_bytes(disk, unopened), floors)
 
         return await self._env.file_worker.run(job)
 
@@ -205,9 +220,14 @@ class SnapshotSpace:
 
 
 def _directory_bytes(disk: Disk, directory: str) -> int:
-    """Return the total size of the files in a directory, none of which SQLite may have open."""
+    names = disk.listdir(directory) if disk.exists(directory) else ()
+    return _files_bytes(disk, [f"{directory}/{name}" for name in names])
+
+
+def _files_bytes(disk: Disk, paths: list[str]) -> int:
+    """Return the total size of those files that exist. This releases any locks that SQLite has on them."""
     total_bytes = 0
-    for name in disk.listdir(directory) if disk.exists(directory) else ():
-        with closing(disk.open(f"{directory}/{name}")) as file:
+    for path in paths:
+        with suppress(FileNotFoundError), closing(disk.open(path)) as file:
             total_bytes += file.size()
     return total_bytes
