@@ -26,6 +26,7 @@ DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the da
 _FINAL_ATTEMPTS: Final = 3
 _FINAL_RETRY_S: Final = 1.0
 _FINAL_BARRIER_S: Final = 2.0  # the other members may be gone already
+_FINAL_COMMIT_S: Final = 5.0  # for proposed writes, which never commit without a quorum or on a full disk
 
 log = logging.getLogger(__name__)
 
@@ -144,6 +145,10 @@ class BackupService:
         with suppress(TimeoutError):
             async with asyncio.timeout(None if self._is_sole_voter() else _FINAL_BARRIER_S):
                 is_current = await self._saver.try_read_barrier()
+        # A read replica still has clients, and would acknowledge writes that follow the backup.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FINAL_COMMIT_S if is_current else 0):
+                await self._replica.finish_writes()
         await self._replica.wait_applied(self._replica.last_commit[0])
         index = self._replica.applied_index
         self._stopping.set()

@@ -126,6 +126,14 @@ class Replica:
         components.env.log_worker.close()
         components.env.file_worker.close()
 
+    async def finish_writes(self) -> None:
+        """Propose no write ever again, even for other members, and wait until the current log is applied.
+
+        The refusal remains if the wait, which needs a quorum, is cancelled.
+        """
+        self._components.driver.accepts_writes = False
+        await self._applied.wait(self._components.raft.last_index)
+
     async def wait_removed(self) -> None:
         """Wait until this member has been removed from the cluster."""
         await self._components.state_changes.self_removed.wait()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
@@ -51,6 +51,10 @@ def server(backups: Path) -> Iterator[ServerProcess]:
 def keys_of(server: ServerProcess) -> list[bytes]:
     server.hang_up()
     return [one.key for one in server.client.prefix(b"k").kvs]
+
+
+def connect(server: ServerProcess) -> closing[dqlite_py.Connection]:
+    return closing(dqlite_py.connect(f"dqlite://{server.address.client}/app?create=true", autocommit=True, timeout_s=5))
 
 
 def has_snapshot(server: ServerProcess, backups: Path) -> bool:
@@ -106,6 +110,32 @@ def test_short_runs_and_kills_lose_no_write_in_an_encrypted_bucket(tmp_path: Pat
     with bucket, Cluster(Dqlite(), size=1, options=options(f"s3://{BUCKET}/edge", *more)) as cluster:
         cluster.members[0].environment = bucket.environment()
         live_many_lives(cluster.members[0], Random(1), 7)
+
+
+@pytest.mark.process
+@PLANS
+def test_a_stop_loses_no_write_that_a_read_replica_forwards_meanwhile(plan: str, backups: Path) -> None:
+    with Cluster(Dqlite(), size=2) as cluster:
+        voter, replica = cluster.members
+        voter.command += ["--auto-restore", f"--snapshot-dir={backups}", plan]
+        voter.start()
+        replica.start(command=[*replica.command, "--replica"])
+        acknowledged = 0
+        with connect(replica) as connection:
+            connection.execute("CREATE TABLE large AS SELECT randomblob(1000000)")  # it prolongs the last backup
+            connection.execute("CREATE TABLE t(a)")
+            assert voter.process is not None
+            voter.process.terminate()
+            with suppress(dqlite_py.OperationalError):
+                while acknowledged < 10_000:
+                    connection.execute("INSERT INTO t VALUES(1)")
+                    acknowledged += 1
+        assert voter.wait_exit(WITHIN_S) == 0
+        replica.kill()
+        shutil.rmtree(voter.address.directory)
+        bring_up(voter)
+        with connect(voter) as connection:
+            assert len(connection.execute("SELECT a FROM t").fetchall()) >= acknowledged
 
 
 @pytest.mark.process

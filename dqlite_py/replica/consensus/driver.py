@@ -89,6 +89,7 @@ class RaftDriver:
         self._role_may_have_changed = True  # the role, the term or the leader
         self._appends: list[Message] = []
         self._writing = False
+        self.accepts_writes = True  # see ``Replica.finish_writes``
         self.is_log_full = False  # a log write ran out of space and is being retried
         self._hard_state = storage.initial_state()[0]
         self._commit = self.durable_commit = self._hard_state.commit
@@ -163,7 +164,7 @@ class RaftDriver:
         ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
         raft = self.raft
-        if raft.role is not Role.LEADER or raft.term != term:
+        if raft.role is not Role.LEADER or raft.term != term or not self.accepts_writes:
             return None
         try:
             raft.propose([self.stamper.stamp(data)])
