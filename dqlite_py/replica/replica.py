@@ -85,6 +85,8 @@ class Replica:
         components = self._components
         try:
             async with asyncio.TaskGroup() as tasks:
+                # After a crash, only an election commits the end of the log, which may overwrite a damaged page.
+                components.driver.is_starting = components.raft.commit == components.raft.last_index
                 components.tasks.bind_task_group(tasks)
                 tasks.create_task(components.applier.run())
                 tasks.create_task(components.checkpointer.run())
@@ -96,6 +98,7 @@ class Replica:
                 tasks.create_task(components.router.backlog.run())
                 tasks.create_task(components.tasks.wait_for_failure())
                 await components.state_changes.finish_replay_if_done()
+                await self._keep_term_during_replay()
                 components.driver.campaign_if_sole_voter()
                 components.driver.schedule_outputs()
         except BaseExceptionGroup as group:
@@ -107,6 +110,15 @@ class Replica:
             components.router.forwarder.release_all()
             components.leadership.stop()
             components.router.backlog.stop()
+
+    async def _keep_term_during_replay(self) -> None:
+        """Hold back a sole voter's election until the replay has shown that its data is usable."""
+        components = self._components
+        if components.driver.is_starting:
+            components.driver.schedule_outputs()
+            await components.state_changes.wait_for_replay()
+            is_damaged = any(hosted.damage.page_numbers for hosted in components.databases.hosted)
+            components.driver.is_starting = is_damaged and not components.membership.other_server_ids()
 
     async def wait_ready(self) -> None:
         """Wait until the primary (etcd) database is open on this member."""
@@ -363,7 +375,7 @@ class Replica:
             raise
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query`` on the primary (etcd) database; return its result once all data that it saw is committed."""
+        """Run ``query`` on the committed state of the primary (etcd) database, without waiting for a write."""
         while True:
             try:
                 with self._components.tasks.stop_on_fatal():

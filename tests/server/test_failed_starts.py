@@ -111,6 +111,18 @@ def test_a_damaged_file_is_found_before_the_log_is_repaired(killed: ServerProces
         damage(path, offset)
 
 
+@pytest.mark.parametrize("name", ["etcd.base", "etcd.sqlite"])
+def test_damage_that_only_the_replay_finds_starts_no_term(name: str) -> None:
+    with Cluster(Dqlite(), size=1) as cluster:
+        (server,) = cluster.start().members
+        fill(server)
+        assert server.terminate() == 0
+        term, path = stored_term(server), min(server.address.data_dir.glob(f"db/*/{name}"))
+        damage(path, 3)  # the log still has the entry that creates this database
+        assert_fails_cheaply(server, path)
+        assert stored_term(server) == term
+
+
 @pytest.mark.parametrize("flags", [(), ("--witness",), ("--replica",)], ids=["voter", "witness", "replica"])
 def test_a_member_that_the_cluster_refuses_writes_little(flags: tuple[str, ...]) -> None:
     with Cluster(Dqlite()) as cluster:

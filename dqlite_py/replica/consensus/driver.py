@@ -90,6 +90,7 @@ class RaftDriver:
         self._appends: list[Message] = []
         self._writing = False
         self.accepts_writes = True  # see ``Replica.finish_writes``
+        self.is_starting = False  # the start may still fail, so a sole voter keeps its term
         self.is_log_full = False  # a log write ran out of space and is being retried
         self._hard_state = storage.initial_state()[0]
         self._commit = self.durable_commit = self._hard_state.commit
@@ -202,7 +203,8 @@ class RaftDriver:
 
     def tick(self) -> None:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
-        if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
+        keeps_term = self.is_starting and self.raft.conf_state.voters == (self._member_id,)
+        if self.is_leader or not (self.is_log_full or keeps_term):  # a member that cannot append does not campaign
             self.raft.tick(int(self._clock.wall_s()))
             self.campaign_if_sole_voter()
         else:
@@ -216,6 +218,8 @@ class RaftDriver:
 
         The core refuses while a membership change is unapplied, so every tick tries again.
         """
+        if self.is_starting:
+            return
         raft = self.raft
         if not raft.leader_id and raft.role is Role.FOLLOWER and raft.conf_state.voters == (self._member_id,):
             raft.campaign()
