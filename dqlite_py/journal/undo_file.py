@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from typing import Final
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import classify_disk_error
+from dqlite_py.errors import DiskFull, classify_disk_error
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 
@@ -45,6 +46,7 @@ class UndoFile:
         self._end = 0
         # The process that created the file may have been killed before syncing the directory.
         self._is_name_durable = False
+        self.had_pages = False  # whether ``saved_pages`` has found any
 
     def save(self, base: int, numbers: Iterable[int], read_page: Callable[[int], bytes]) -> None:
         """Durably save the current images of the pages ``numbers`` before a checkpoint writes any.
@@ -106,12 +108,28 @@ class UndoFile:
             try:
                 at = 0
                 while body := _body_at(file, at, base):
+                    self.had_pages = True
                     yield from decode(body).pages
                     at += _HEAD_BYTES + len(body)
             finally:
                 file.close()
         except OSError as error:
             raise classify_disk_error(self.path, error) from error
+
+    def invalidate(self) -> None:
+        """Keep later starts from restoring the pages again, once they and their checksums are durable.
+
+        The file keeps its blocks for the next checkpoint. No sync is needed, because a repeated
+        restore is harmless. Raises DiskFailed.
+        """
+        try:
+            if self.had_pages:
+                with closing(self._disk.open(self.path)) as file:
+                    file.pwrite(bytes(_HEAD_BYTES), 0)
+        except OSError as error:
+            failure = classify_disk_error(self.path, error)
+            if not isinstance(failure, DiskFull):  # a full disk must not prevent a start
+                raise failure from error
 
     def remove(self) -> None:
         """Delete the undo file, because its database file is being replaced."""

@@ -77,6 +77,18 @@ def test_a_power_cut_at_any_operation_leaves_complete_pages_or_none() -> None:
             assert len(found(world, 8)) == 899
 
 
+def test_restored_pages_are_not_offered_again_and_the_file_stays_usable() -> None:
+    world = disk()
+    UndoFile(world, PATH, PAGE).save(7, range(1, 2000), page)
+    undo = UndoFile(world, PATH, PAGE)
+    assert dict(undo.saved_pages(7))
+    undo.invalidate()
+    assert found(world, 7) == {}
+    undo.save(7, [3], page)
+    world.crash()
+    assert found(world, 7) == {3: page(3)}
+
+
 def test_a_disk_error_is_reported() -> None:
     world = disk()
     undo = UndoFile(world, PATH, PAGE)

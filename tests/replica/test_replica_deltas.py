@@ -73,7 +73,7 @@ def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cu
         leader.disk.fault = None
         await leader.crash()
         await leader.start()
-        assert any(next(one.undo_file.saved_pages(one.base_index), None) for one in leader.hosted)
+        assert any(one.undo_file.had_pages for one in leader.hosted)
         await cluster.wait_for(lambda: cluster.leader, "a leader on the data as it is")
         assert await get(leader_of(cluster), b"b19")
         await assert_identical(cluster)

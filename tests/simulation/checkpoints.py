@@ -347,7 +347,7 @@ class CheckpointScenario(Churn):
             await victim.crash()
             await self._start(victim)
             with suppress(PowerCut):
-                saved = any(next(one.undo_file.saved_pages(one.base_index), None) for one in victim.hosted)
+                saved = any(one.undo_file.had_pages for one in victim.hosted)
                 self.did["pages put back"] += saved
             if victim.disk.cut_power_at is None:
                 return

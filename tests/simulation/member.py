@@ -158,7 +158,7 @@ class SimServer(SqlReplica):
         last = storage.last_index()
         self.cluster.consensus.on_restart(self.number, state, storage.term(last), last)
         self._workers.latency_s = quick_jobs
-        if any(next(one.undo_file.saved_pages(one.base_index), None) for one in self.hosted):
+        if any(one.undo_file.had_pages for one in self.hosted):
             self.cluster.coverage.hit("pages put back")
 
     async def _live(self, work: Any) -> None:

@@ -184,9 +184,7 @@ class PowerCuts:
                 await asyncio.sleep(rng.choice((0.1, 1.0)))  # the test kit cannot stop tasks that have not started
                 await member.crash()
         await member.start()
-        self.did["pages put back"] += any(
-            next(one.undo_file.saved_pages(one.base_index), None) for one in member.hosted
-        )
+        self.did["pages put back"] += any(one.undo_file.had_pages for one in member.hosted)
         await self._ready()
 
 

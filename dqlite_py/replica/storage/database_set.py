@@ -313,6 +313,8 @@ class DatabaseSet:
                 if checksum_file.is_durable and checksums.checksums == stored:
                     checksums.unsaved_pages.clear()  # a full disk must not lose the checksums
                 self._store_checksums(record, base, checksums, checksum_file)
+                if checksum_file.is_durable:
+                    undo.invalidate()
             return checksums
 
         checksums = await self._run_when_space_allows(job)
