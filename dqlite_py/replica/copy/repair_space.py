@@ -65,6 +65,8 @@ class RepairSpace:
         return self._databases.file_path(self._databases.generation, hosted.record)
 
     def _size_bytes(self, hosted: HostedDatabase) -> int:
+        if hosted.db.path == self._path_of(hosted):  # closing another descriptor would release SQLite's lock
+            return hosted.db.file_size_bytes
         if not self._env.file_disk.exists(self._path_of(hosted)):
             return 0
         with closing(self._env.file_disk.open(self._path_of(hosted))) as file:
