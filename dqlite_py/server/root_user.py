@@ -25,8 +25,10 @@ async def ensure_authentication(service: AuthService, root_password: str) -> Non
     needs no quorum; any other waits for one. Every step is idempotent, so all members may run this
     at once, and a later start completes an interrupted attempt.
     """
-    while not (await service.cache.committed_state()).enabled:
+    while True:
         try:
+            if (await service.cache.committed_state()).enabled:
+                return
             await _enable(service, root_password)
         except (RequestRefused, OutcomeUnknown) as error:  # also if another member was faster
             log.debug("cannot enable authentication yet; retrying", extra={"reason": str(error)})
