@@ -35,7 +35,7 @@ help:
 	@echo "make mutants        check that a test detects each deliberate bug of tests/mutants"
 	@echo "make surface        list the calls, fields and error texts that no test exercises"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica"
-	@echo "make jepsen         test real servers under faults (twenty minutes)"
+	@echo "make jepsen         test aged clusters of real servers under faults (forty minutes)"
 	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (root; twenty minutes)"
 	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
 	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
@@ -191,7 +191,7 @@ diff: $(DEV)
 	$(BIN)/python -m tests.differential $(DIFF)
 
 jepsen: $(JEPSEN)
-	$(BIN)/python -m jepsen matrix --core --seconds $(SECONDS_A_CELL) --report
+	$(BIN)/python -m jepsen matrix --core --aged --seconds $(SECONDS_A_CELL) --report
 
 noisy: $(JEPSEN)
 	$(BIN)/python -m jepsen noisy $(NOISY)

@@ -677,5 +677,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "last-stamp-is-trimmed-away",
             ),
         ),
+        Invariant(
+            "29. **Safe discard.**",
+            ("test_catch_up_space",),
+            ("member-without-databases-acknowledges-entries", "databases-discarded-beside-a-witness"),
+        ),
     ),
 }

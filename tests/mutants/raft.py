@@ -152,8 +152,8 @@ MUTANTS: Final = (
     Mutant(
         name="learner-campaigns",
         within="RaftState.is_promotable",
-        old="own is not None and (not own.is_learner) and self.log.snapshot is None",
-        new="own is not None and self.log.snapshot is None",
+        old="not own.is_learner",
+        new="True",
         slip="every known member seems eligible for election",
         breaks="a learner neither votes nor leads",
         chosen_from="design",
