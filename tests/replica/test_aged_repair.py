@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 from typing import Any
 
+from dqlite_py.errors import NoIntactCopy
 from tests.kit.simulation.aging import AgedCluster
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import (
@@ -17,6 +18,7 @@ from tests.kit.simulation.scenarios import (
     put_many,
     run_scenario,
     settle_follower,
+    slow_down,
 )
 
 
@@ -44,6 +46,26 @@ def test_a_file_is_replaced_in_place_on_a_disk_too_full_for_temporary_files(tmp_
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, kind=AgedCluster)
+
+
+def test_a_damaged_voter_stops_if_the_only_other_copy_was_discarded(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        voter, read_replica = cluster.members
+        voter.disk.capacity *= 3
+        await read_replica.crash()
+        await put_many(voter, "k", 60, size_bytes=10)
+        await voter.replica.checkpoint()
+        await read_replica.start()
+        undo = slow_down(read_replica, "files", 0.1)
+        await cluster.wait_for(lambda: read_replica.parts.databases.discarded_for, "room for a snapshot")
+        await voter.crash()
+        undo()
+        damage_archive(voter)
+        await voter.start()
+        assert isinstance(await cluster.wait_for(lambda: voter.stopped_by, "the voter stops"), NoIntactCopy)
+        await voter.crash()
+
+    run_scenario(tmp_path, scene, size=1, kind=AgedCluster)
 
 
 def test_a_damaged_leader_that_cannot_commit_installs_a_copy_beyond_its_commit_index(tmp_path: Path) -> None:

@@ -43,7 +43,9 @@ class MembershipChanges:
         if len(view) < _MAX_MEMBERS:
             choices += ["add voter"] if len(voters) > 1 else []
             choices += ["add learner", "add learner"] if not learners else []
-        if len(voters) > 1:
+        # On small disks, the others may have overwritten their files, so a removal could take the last intact copy.
+        needs_all = self._world.disk_capacity_bytes and any(m.is_damaged for m in self._world.members)
+        if len(voters) > 1 and not needs_all:
             choices += ["remove"] * (2 if len(view) > 3 else 1)
         if self._world.keeps_read_replica and not any(m.stays_learner for m in view):
             choices += ["add read replica"] * 2

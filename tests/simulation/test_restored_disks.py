@@ -9,9 +9,9 @@ import pytest
 from tests.simulation import restored_disks
 
 
-# Aged, seed 2 restores a sole voter that has a read replica, and in seed 7 voters need snapshots.
+# Aged, seed 100 restores a sole voter that has a read replica, and in seed 7 voters need snapshots.
 @pytest.mark.sampled
-@pytest.mark.parametrize("seed", [2, 7])
+@pytest.mark.parametrize("seed", [100, 7])
 @pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
 def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: int, aged: bool) -> None:
     did = restored_disks.run(seed, tmp_path, aged=aged)
