@@ -92,7 +92,9 @@ def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> No
 
 
 def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
-    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(2, "n2", applied=[90, 95, 100])) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1"), FakeStatus(2, "n2", applied=[90, 95, 100]), FakeStatus(3, "n3")
+    ) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 

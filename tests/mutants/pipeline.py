@@ -120,8 +120,8 @@ MUTANTS: Final = (
     Mutant(
         name="proposed-in-whatever-term",
         within="RaftDriver.propose",
-        old="raft.role is not Role.LEADER or raft.term != term",
-        new="raft.role is not Role.LEADER",
+        old="raft.term != term",
+        new="False",
         slip="being the leader seems enough to propose",
         breaks=('invariant "exact prefix": frames are proposed only in the term they were executed in'),
         chosen_from="design",

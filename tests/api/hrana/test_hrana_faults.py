@@ -317,6 +317,8 @@ def test_each_request_is_authenticated_and_a_baton_belongs_to_its_user(tmp_path)
     async def scene(cluster):
         holder, other, _ = cluster.members
         root_token, alice_token = await enable_auth(cluster.leader)
+        for member in (holder, other):  # a stream that is opened before authentication applies has no user
+            await member.replica.read_barrier()
         root, alice = SimStream(holder, root_token.token), SimStream(other, alice_token.token)
         await root.run_each(CREATE, "BEGIN", INSERT)
         for token, status in (("", 401), ("wrong", 401), (alice_token.token, 400)):
