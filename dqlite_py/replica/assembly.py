@@ -263,7 +263,9 @@ class ReplicaComponents:
         changes, checkpointer, leadership = self.state_changes, self.checkpointer, self.leadership
         self.exporter = DatabaseExporter(env, databases, storage, checkpointer)
         self.snapshot_sender = SnapshotSender(env, databases, checkpointer, driver, transport, membership)
-        self._snapshot_space = SnapshotSpace(env, self.raft, transport, databases, checkpointer, leadership)
+        self._snapshot_space = SnapshotSpace(
+            env, self.raft, transport, databases, checkpointer, leadership, self.settings.storage_limits
+        )
         self.snapshot_receiver = SnapshotReceiver(env, databases, self._snapshot_space)
         self.installer = SnapshotInstaller(
             env, self.snapshot_receiver, databases, checkpointer, self.applier, changes, leadership

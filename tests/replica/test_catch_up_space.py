@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -232,6 +233,22 @@ def test_a_receiver_without_space_is_reported_before_any_work_and_retried_at_onc
         await cluster.wait_for(lambda: joiner.snapshots_received, "a snapshot", 3.0)
         await asyncio.sleep(3.0)
         assert not any(member.replica.stats.catch_up_delays() for member in cluster.members)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_freeing_the_advised_amount_leaves_a_new_member_above_its_floors(tmp_path):
+    async def scene(cluster):
+        await fill(cluster)
+        joiner = await join(cluster, leader_of(cluster))
+        joiner.disk.capacity = 1 << 20
+        await cluster.wait_for(lambda: blocking_delays(joiner), "a report")
+        advised_mib = float(re.search(r"([\d.]+) MiB", blocking_delays(joiner)[0].remedy)[1])
+        floors = joiner.parts.measure_space().floors
+        joiner.disk.capacity += int(advised_mib * (1 << 20))
+        await cluster.wait_for(lambda: joiner.snapshots_received, "a snapshot")
+        await asyncio.sleep(3.0)
+        assert joiner.parts.measure_space().available_bytes > floors.sql_bytes
 
     run_scenario(tmp_path, scene, limits=LIMITS)
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, NoReturn
 from dqlite_py.errors import CopyRefused, DiskFull, OutcomeUnknown, PeerFailed, RequestRefused, SnapshotDamaged
 from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.journal.discard_marker import MARKER_FILE, MissingEntry
+from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -56,6 +57,7 @@ class SnapshotSpace:
     _databases: DatabaseSet
     _checkpointer: Checkpointer
     _leadership: Leadership
+    _log_limits: LogStorageLimits
 
     def __post_init__(self) -> None:
         self._expected_index, self._expected_until_s = 0, 0.0
@@ -110,23 +112,31 @@ class SnapshotSpace:
         must_discard = bool(room.own_bytes) and (not fits or (is_voter and room.blocks_writes(needed_bytes)))
         if must_discard and (why_not := await self._why_databases_are_needed(header)):
             if not fits:
-                self._refuse(
-                    needed_bytes, room.free_bytes, f". It keeps its old databases meanwhile, because {why_not}"
-                )
+                note = f". It keeps its old databases meanwhile, because {why_not}"
+                self._refuse(needed_bytes, room.free_bytes, room.floors, note)
             must_discard = False
         elif needed_bytes > room.free_bytes + room.own_bytes:
             note = ", including the space of its old databases" if room.own_bytes else ""
-            self._refuse(needed_bytes, room.free_bytes + room.own_bytes, note)
+            self._refuse(needed_bytes, room.free_bytes + room.own_bytes, room.floors, note)
         self._env.catch_up.resolve(self._env.member_id, Cause.RECEIVER_SPACE)
         return must_discard
 
-    def _refuse(self, needed_bytes: int, usable_bytes: int, note: str) -> NoReturn:
+    def _refuse(self, needed_bytes: int, usable_bytes: int, floors: FreeSpaceFloors, note: str) -> NoReturn:
+        """Report how much to free, and raise CopyRefused.
+
+        The amount exceeds what the snapshot lacks. A new member's log is still allocating its files,
+        and a voter that ends up below its floor stops the writes of the whole cluster.
+        """
+        lacking_bytes = needed_bytes - usable_bytes
+        log_bytes = 2 * self._log_limits.segment_bytes + self._log_limits.reserve_bytes
+        advised_bytes = lacking_bytes + log_bytes + floors.sql_bytes + floors.sql_bytes // 4
         delays, own_id = self._env.catch_up, self._env.member_id
         delays.report(
             own_id,
             Cause.RECEIVER_SPACE,
             f"it needs {format_mib(needed_bytes)} for a snapshot, but has only {format_mib(usable_bytes)}{note}",
-            f"free at least {format_mib(needed_bytes - usable_bytes)} on the disk of {delays.name_of(own_id)}; "
+            f"free {format_mib(advised_bytes)} on the disk of {delays.name_of(own_id)} "
+            f"({format_mib(lacking_bytes)} for the snapshot, and the rest for further writes); "
             "it then catches up by itself (see docs/disk-space.md)",
             REPORT_LIFETIME_S,
         )
