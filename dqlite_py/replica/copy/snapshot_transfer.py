@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
-from functools import partial
 
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.copy import page_reuse
@@ -45,13 +45,14 @@ class SnapshotTransfer:
         """Send a file from ``offset`` on, without the pages that the member has in its own database."""
         file = self._stage.header.files[file_number]
         may_reuse = not (file.name.endswith(PARTS_FILE_SUFFIX) or offset % file.page_size)
+        reading = self._read_window(file_number, offset, with_digests=may_reuse)
         while offset < file.size_bytes:
             self._report_progress(file_number, offset)
-            read = partial(self._stage.read, file_number, offset, page_reuse.DIGEST_WINDOW_BYTES)
-            window = await self._env.file_worker.run(read)
+            window, digests = await reading
+            if offset + len(window) < file.size_bytes:  # read ahead while the member is busy
+                reading = self._read_window(file_number, offset + len(window), with_digests=may_reuse)
             reusable = b""
             if may_reuse:
-                digests = await self._env.file_worker.run(partial(page_reuse.page_digests, window, file.page_size))
                 reusable = await self._send_chunk(page_reuse.PAGE_DIGESTS_CALL, file_number, offset, digests)
                 may_reuse = bool(reusable)
             missing = page_reuse.missing_ranges(reusable, 0, file.page_size, len(window))
@@ -61,6 +62,19 @@ class SnapshotTransfer:
                     data = window[at : min(at + step_bytes, end)]
                     await self._send_chunk("snapshot.chunk", file_number, offset + at, data)
             offset += len(window)
+
+    def _read_window(self, file_number: int, offset: int, *, with_digests: bool) -> asyncio.Future[tuple[bytes, bytes]]:
+        """Start reading the next part of a file, and optionally computing the digests of its pages."""
+
+        def job() -> tuple[bytes, bytes]:
+            window = self._stage.read(file_number, offset, page_reuse.DIGEST_WINDOW_BYTES)
+            page_size = self._stage.header.files[file_number].page_size
+            return window, page_reuse.page_digests(window, page_size) if with_digests else b""
+
+        reading = self._env.file_worker.run(job)
+        # The transfer may end before it awaits this. The next one reads the same bytes, and gets their error.
+        reading.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return reading
 
     def _report_progress(self, file_number: int, offset: int) -> None:
         header = self._stage.header
