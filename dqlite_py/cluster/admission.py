@@ -574,6 +574,7 @@ class LearnerPromoter:
     - It is removed at once if its release is too old. A join request does not show the release.
     - A learner that was unreachable must be stable for a while first, because in a small cluster
       writes would stall whenever it drops out.
+    - A learner waits while ``would_stop_writes`` reports that its disk is too full for a voter.
     - A read replica, or a member that was explicitly added as a learner, is left for the operator to promote.
     """
 
@@ -582,7 +583,9 @@ class LearnerPromoter:
         replica: ReplicaPort,
         interval_s: float = PROMOTION_INTERVAL_S,
         abandoned_after_s: float = ABANDONED_LEARNER_TIMEOUT_S,
+        would_stop_writes: Callable[[int], Awaitable[bool]] | None = None,
     ) -> None:
+        self._would_stop_writes = would_stop_writes
         self._replica = replica
         self._interval_s = interval_s
         self._abandoned_after_s = abandoned_after_s
@@ -655,6 +658,8 @@ class LearnerPromoter:
 
     async def _promote(self, member: Member) -> str:
         """Promote the learner. Return the reason if that fails, and an empty string otherwise."""
+        if self._would_stop_writes is not None and await self._would_stop_writes(member.id):
+            return "its disk is full"
         try:
             await self._replica.promote_member(member.id)
         except errors.LearnerNotReady:

@@ -64,6 +64,7 @@ class Replica:
         self.add_read_replica = components.member_calls.add_read_replica
         self.remove_member = components.member_calls.remove_member
         self.promote_member = components.member_calls.promote_member
+        self.would_stop_writes = components.space_monitor.would_stop_writes
         self.update_member = components.member_calls.update_member
         self.transfer_leadership = components.member_calls.transfer_leadership
         self.add_leadership_listener = components.leadership.add_listener

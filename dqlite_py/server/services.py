@@ -231,7 +231,8 @@ class ServerServices:
             random_bytes=random_bytes,
         )
         self._routes += [*cluster.routes(replica, self._headers), *join.join_routes(joins)]
-        self.background_tasks.append(partial(self._promote_learners, LearnerPromoter(replica)))
+        promoter = LearnerPromoter(replica, would_stop_writes=replica.would_stop_writes)
+        self.background_tasks.append(partial(self._promote_learners, promoter))
 
     async def _promote_learners(self, promoter: LearnerPromoter) -> None:
         await self.wait_for_first_backup()  # a new voter would accept writes

@@ -5,6 +5,7 @@ Run as ``python -m tests.replica.half_full_scenes SCENE SEED DIRECTORY`` in a ne
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -165,7 +166,24 @@ def previous_release(cluster, _rng):
     assert cluster.wait_leader() is old
 
 
-SCENES = {scene.__name__: scene for scene in (join_with_kills, overwrite_after_refusal, previous_release)}
+def full_joiner(cluster, _rng):
+    """A server with a full disk stays a learner, so that writes continue, and is promoted once it has space."""
+    leader, joiner, _ = cluster.members
+    leader.start()
+    filler = joiner.address.directory / "filler"
+    _mount(joiner, "remount,size=256m")
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, 206 * MIB)
+    joiner.start(wait=False)
+    for member in (leader, joiner):
+        member.wait_log(b"stays a learner", _TIMEOUT_S)
+    leader.client.put(b"still", b"accepted")
+    filler.unlink()
+    joiner.wait_ready(_TIMEOUT_S)
+    assert joiner.client.get(b"still") == b"accepted"
+
+
+SCENES = {scene.__name__: scene for scene in (join_with_kills, overwrite_after_refusal, previous_release, full_joiner)}
 
 
 def main(scene, seed, directory):

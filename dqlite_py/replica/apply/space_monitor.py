@@ -20,7 +20,7 @@ from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
-from dqlite_py.replica.core.catch_up import Cause
+from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport, format_mib
 from dqlite_py.replica.write.space_ledger import SpaceLedger
@@ -86,6 +86,22 @@ class SpaceMonitor:
         """Request a new free-space report from every reachable member, and wait for the responses."""
         self._measure_local()
         await asyncio.gather(*map(self._call, sorted(self._transport.connected_peers())))
+
+    async def would_stop_writes(self, learner_id: int) -> bool:
+        """On the leader, return whether a learner's disk is so full that its promotion would stop etcd's writes.
+
+        If so, this is reported as the reason why the learner waits.
+        """
+        await self._call(learner_id)
+        report, delays = self.recent_reports().get(learner_id), self._env.catch_up
+        if report is None or self._ledger.full_members or report.available_bytes >= report.floors.keys_bytes:
+            delays.resolve(learner_id, Cause.PROMOTION)
+            return False
+        reason = "it stays a learner, because a voter with so little disk space would stop the cluster's writes"
+        needed = format_mib(2 * report.floors.sql_bytes - report.available_bytes)
+        remedy = f"free {needed} on the disk of {delays.name_of(learner_id)}; it is then promoted automatically"
+        delays.report(learner_id, Cause.PROMOTION, reason, remedy, REPORT_LIFETIME_S)
+        return True
 
     async def serve_space_report(self, payload: bytes) -> bytes:
         """Serve the leader's poll for free disk space, and return this member's report.

@@ -29,6 +29,7 @@ class Cause(StrEnum):
     TRANSFER = "transfer"
     DISK_FULL = "disk-full"
     REPAIR = "repair"
+    PROMOTION = "promotion"
     ADDRESS = "address"
 
 
