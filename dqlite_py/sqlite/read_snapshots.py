@@ -18,6 +18,7 @@ snapshot ends with the query. It saves no pages, and holds checkpoints back as t
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable
@@ -178,9 +179,11 @@ class _SnapshotFile:
 
     xUnlock = xLock  # noqa: N815
 
-    def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: ARG002, N802
-        """Return False: no file control is supported."""
-        return False
+    def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: N802
+        """Report that nothing is memory-mapped, as a real file does. No other file control is supported."""
+        if op == apsw.SQLITE_FCNTL_MMAP_SIZE:
+            ctypes.c_int64.from_address(ptr).value = 0
+        return op == apsw.SQLITE_FCNTL_MMAP_SIZE
 
     def xSectorSize(self) -> int:  # noqa: N802
         """Return a sector size, which matters only for writes."""

@@ -22,7 +22,7 @@ from harness.processes import Cluster, addresses, eventually
 from tests.cli.test_shell import sql as run_shell
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import isolate, leader_of, outcome_of, slow_down
-from tests.kit.simulation.sql_cluster import NAME, execute, query
+from tests.kit.simulation.sql_cluster import NAME, execute, query, run_query_request, statement
 from tests.sql.test_sql_read_transactions import COUNT, UNAVAILABLE
 from tests.sql.test_sql_streams import play_sql
 
@@ -45,6 +45,29 @@ def test_reads_wait_neither_for_a_slow_write_nor_for_its_rollback(tmp_path: Path
         assert await query(leader, COUNT, consistency=pb.LOCAL) == ([1], version)
         assert leader.database(NAME).is_rolling_back
         await slow
+
+    play_sql(tmp_path, scene)
+
+
+def test_every_pragma_reports_the_same_beside_an_uncommitted_write(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+
+        async def report(name: str) -> Any:
+            request = pb.QueryRequest(database=NAME, statement=statement(f"PRAGMA {name}"), consistency=pb.LOCAL)
+            rows, head = await run_query_request(leader, request)
+            return sorted(map(repr, rows)), head.error.message
+
+        # The lists of functions and modules grow as a connection is used.
+        names = sorted(set((await query(leader, "PRAGMA pragma_list"))[0]) - {"function_list", "module_list"})
+        before = {name: await report(name) for name in names}
+        assert before["mmap_size"] == (["0"], "")
+        isolate(cluster, leader)
+        write = asyncio.ensure_future(outcome_of(execute(leader, "CREATE TABLE later (a)")))
+        await cluster.wait_for(lambda: leader.database(NAME).speculation, "an uncommitted write")
+        assert {name: await report(name) for name in names} == before
+        assert leader.database(NAME).speculation
+        await write
 
     play_sql(tmp_path, scene)
 
