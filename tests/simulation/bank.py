@@ -225,6 +225,8 @@ class BankClients:
     ) -> None:
         talk = SimTransaction(member)
         begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500, pipelined=pipelined))
+        if begun.HasField("error"):
+            raise MemberGone  # nothing has begun, so retry
         if not begun.open:
             return  # an earlier attempt was committed
         balance = await member.request(talk.execute("SELECT amount FROM accounts WHERE id = ?", (source,)))
