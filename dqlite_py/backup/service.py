@@ -149,6 +149,8 @@ class BackupService:
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINAL_COMMIT_S if is_current else 0):
                 await self._replica.finish_writes()
+        if self._replica.awaits_snapshot:  # it applies nothing until then, which may take hours
+            raise SnapshotRefused(reason="this member was receiving a snapshot, so only the others have the data")
         await self._replica.wait_applied(self._replica.last_commit[0])
         index = self._replica.applied_index
         self._stopping.set()
