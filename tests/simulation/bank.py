@@ -10,6 +10,7 @@ from functools import partial
 
 from dqlite_py.errors import DatabaseExists, DqliteError, OutcomeUnknown, RequestRefused, RequestTooLarge
 from dqlite_py.pb import sql_pb2 as pb
+from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, plain, query, run_query_request, statement
 from tests.simulation.consensus import require
 from tests.simulation.member import MemberGone, SimServer
@@ -67,6 +68,8 @@ class BankClients:
 
     def _require_done(self, answer: pb.ExecuteResponse, what: str) -> None:
         """Require success. Raise RequestTooLarge if the write was refused for lack of disk space."""
+        if answer.error.message.startswith(PowerCut.__name__):
+            raise MemberGone  # the leader's simulated disk has lost power, and a real machine would not respond
         is_full = answer.error.name == "SQLITE_FULL" and self._world.disk_capacity_bytes
         if is_full or answer.error.name == "SQLITE_TOOBIG":
             self._world.coverage.hit("SQL writes without space")
