@@ -33,7 +33,7 @@ MEGABYTES = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT ?) SEL
 
 
 def call(size: int = 40_000_000) -> str:
-    """Return one call of trim(), which takes about a second for each 5,000 characters."""
+    """Return one call of trim(), which takes a second for each 5,000 to 17,000 characters, depending on the CPU."""
     return f"length(ltrim(printf('%.*c', {size} + random() % 2, 'a'), printf('%.*c', 40000, 'b') || 'a'))"
 
 
@@ -347,7 +347,7 @@ def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: 
         writing = threads.submit(keep_writing, cluster)
         try:
             for _ in range(4):
-                random.choice(KINDS)(random.choice(cluster.members), call(random.randrange(12_000, 16_000)))
+                random.choice(KINDS)(random.choice(cluster.members), call(random.randrange(36_000, 40_000)))
                 if random.random() < 0.5:
                     cluster.move_leader_to(random.choice(cluster.members))
                 time.sleep(random.random())
