@@ -168,7 +168,7 @@ class RawNode(RaftState):
     def shorten_first_election_timeout(self) -> None:
         """Shorten the first election timeout after startup, so that a leader is elected sooner.
 
-        Call this once a majority is connected. It has no effect if this member has heard from a
+        Call this once a quorum is connected. It has no effect if this member has heard from a
         leader since it started. It also has no effect unless the current term is below
         ``term_floor``.
 

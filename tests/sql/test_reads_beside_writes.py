@@ -49,6 +49,22 @@ def test_reads_wait_neither_for_a_slow_write_nor_for_its_rollback(tmp_path: Path
     play_sql(tmp_path, scene)
 
 
+def test_a_read_does_not_wait_for_the_replication_of_a_large_commit(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        version = (await execute(leader, "INSERT INTO t VALUES(1, 1)")).version
+        hosted = leader.database(NAME)
+        write = asyncio.ensure_future(outcome_of(execute(leader, "INSERT INTO t VALUES(2, randomblob(6000000))")))
+        isolate(cluster, leader)
+        await cluster.wait_for(lambda: hosted.db.size_bytes > 6_000_000, "an uncommitted large write")
+        assert await query(leader, COUNT, consistency=pb.LOCAL) == ([1], version)
+        assert hosted.db.size_bytes > 6_000_000
+        assert not write.done()
+        await write
+
+    play_sql(tmp_path, scene)
+
+
 def test_every_pragma_reports_the_same_beside_an_uncommitted_write(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
