@@ -14,7 +14,7 @@ import dqlite_py
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.failures import EXIT_FAILURE, describe_failure, print_error
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import operations
+from dqlite_py.cli.installer import leaving, operations
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, parse_install, parse_set
 from dqlite_py.cli.installer.k3s_setup import join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
@@ -141,15 +141,16 @@ def upgrade(layout: Layout, every: bool, is_dry_run: bool) -> int:
 def uninstall(layout: Layout, with_data: bool, every: bool, is_dry_run: bool) -> int:
     """Stop and remove the service.
 
-    Run as root. The member is not removed from its cluster, so run `dqlite-py member remove` first.
+    Run as root. With --data, the member first leaves its cluster. Without it, the member still
+    counts toward the quorum, and `service install` resumes it.
     The packages run this command with --all before their removal.
     """
     if every and with_data:
         raise click.UsageError("--data cannot be combined with --all. Delete the data of one service at a time.")
     program = Program(Path(os.path.abspath(sys.prefix)))
-    layouts = [one for one in _all_services(layout) if operations.runs_program(one, program)] if every else [layout]
+    layouts = [one for one in _all_services(layout) if leaving.runs_program(one, program)] if every else [layout]
     options = {"with_data": with_data, "may_return": every, "is_dry_run": is_dry_run}
-    return _for_each(layouts, lambda one: operations.uninstall(one, program, **options))
+    return _for_each(layouts, lambda one: leaving.uninstall(one, program, **options))
 
 
 @command.command()

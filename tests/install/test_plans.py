@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import operations, removal, restore
+from dqlite_py.cli.installer import leaving, operations, removal, restore
 from dqlite_py.cli.installer.arguments import parse_install
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, K3s
@@ -127,7 +127,7 @@ def test_a_reinstalled_package_starts_only_services_that_had_a_unit(
     layout = settings.layout
     if has_unit:
         layout.unit_file.touch()
-    operations.uninstall(layout, PROGRAM, with_data=False, may_return=True, is_dry_run=True)
+    leaving.uninstall(layout, PROGRAM, with_data=False, may_return=True, is_dry_run=True)
     assert (f"+ write {layout.reinstall_marker}" in capsys.readouterr().out) == has_unit
 
 

@@ -1,4 +1,4 @@
-"""What ``service install``, ``set``, ``upgrade``, ``uninstall`` and ``undo-migration`` do.
+"""What ``service install``, ``set``, ``upgrade`` and ``undo-migration`` do.
 
 Each operation validates its input, computes a plan, and prints or applies it. All of them raise
 StartRefused and InvalidSetting.
@@ -20,13 +20,13 @@ from dqlite_py.cli.installer import k3s_migration, restore, units
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.credentials import has_token_file, split_token
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, RESTORE_FLAGS, Flags, name_of, read_flags, read_text
-from dqlite_py.cli.installer.k3s import read_k3s, unit_drop_in
+from dqlite_py.cli.installer.k3s import read_k3s
 from dqlite_py.cli.installer.k3s_setup import join_token, plan_k3s
 from dqlite_py.cli.installer.layout import Layout, Program, exclusive, has_systemd
 from dqlite_py.cli.installer.plan import Activation, Installation, plan
-from dqlite_py.cli.installer.removal import is_systemd_running, removal_steps
+from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings, read_variables, resolve, validate
-from dqlite_py.cli.installer.steps import Step, carry_out, remove, say, warn, write
+from dqlite_py.cli.installer.steps import Step, carry_out, remove, say, warn
 from dqlite_py.cli.service_unit import find_unit_file, parse_exec_start
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.data_directory import has_member_data
@@ -99,7 +99,7 @@ def install(request: Request, program: Program, *, with_regexp: bool = True) -> 
                 reason="--k3s starts the service and k3s; unset INSTALL_DQLITE_PY_SKIP_START and _ENABLE"
             )
         k3s = plan_k3s(settings, program, request, k3s_secret)
-    previous = _saved_flags(layout) if not request.flags else _replaced_flags(layout)
+    previous = _saved_flags(layout) if not request.flags else readable_flags(layout)
     installation = Installation(settings, program, activation, previous, token, not request.flags, k3s=k3s)
     is_asked_to_join = bool(request.flags.only(_JOINING))
     try:
@@ -159,35 +159,13 @@ def is_installed(layout: Layout) -> bool:
     return layout.flags_file.exists() and bool(has_unit or layout.reinstall_marker.exists())
 
 
-def runs_program(layout: Layout, program: Program) -> bool:
-    """Return whether a service, or what an interrupted removal left of it, belongs to ``program``."""
-    return shlex.quote(program.command) in read_text(layout.uninstaller)
-
-
-def uninstall(layout: Layout, program: Program, *, with_data: bool, may_return: bool, is_dry_run: bool) -> None:
-    """Remove a service. With ``may_return``, the next ``service upgrade`` installs it again."""
-    if not (layout.uninstaller.exists() or layout.flags_file.exists() or layout.record_file.exists()):
-        raise _not_installed(layout)
-    layout = _with_actual_unit(layout)
-    name = _replaced_flags(layout).value("name") or os.uname().nodename
-    will_return = may_return and is_installed(layout)  # `undo-migration` leaves settings without a service
-    marker = write(layout.reinstall_marker, "") if will_return else remove(layout.reinstall_marker)
-    _carry_out(layout, [marker, *removal_steps(layout, program, with_data=with_data)], is_dry_run)
-    if not with_data:
-        say(f"Kept the data in {layout.state}, and the token and certificates in {layout.settings}.")
-    if not layout.instance and unit_drop_in(layout).exists():
-        say("k3s is still configured for this datastore, and does not work on this machine without it.")
-    say("If this server is still a member of a cluster, it counts toward the quorum.")
-    say(f"To remove it, run '{layout.name} member remove {shlex.quote(name)}' on another server.")
-
-
 def undo_migration(layout: Layout, *, is_dry_run: bool) -> None:
     """Return k3s to the data that it had before ``--k3s`` migrated it."""
     migration = k3s_migration.load_migration(layout)
     if migration is None:
         raise StartRefused(reason=f"no k3s was migrated to {layout.unit} on this machine, so there is nothing to undo")
     settings = installed_settings(layout)
-    _carry_out(layout, list(k3s_migration.undo_steps(migration, settings, read_k3s())), is_dry_run)
+    carry_out_exclusively(layout, list(k3s_migration.undo_steps(migration, settings, read_k3s())), is_dry_run)
     if not is_dry_run:
         say(f"k3s uses {migration.source.value} again, in the state from before the migration.")
         say(f"Later changes are kept only in {settings.data_directory}/before-undo-*. Restart k3s's agents.")
@@ -196,22 +174,23 @@ def undo_migration(layout: Layout, *, is_dry_run: bool) -> None:
 def installed_settings(layout: Layout) -> Settings:
     """Return the settings of a service that has been installed."""
     if not layout.flags_file.exists():
-        raise _not_installed(layout)
+        raise not_installed(layout)
     return resolve(layout, _saved_flags(layout), _read_installed_unit(layout)[1])
 
 
-def _not_installed(layout: Layout) -> StartRefused:
+def not_installed(layout: Layout) -> StartRefused:
+    """Return the error for a command that needs an installed service."""
     return StartRefused(reason=f"{layout.unit} is not installed; see `dqlite-py service install --help`")
 
 
 def _installed(instance: str) -> Layout:
     layout = Layout.of(instance)
     if not is_installed(layout):
-        raise _not_installed(layout)
-    return _with_actual_unit(layout)
+        raise not_installed(layout)
+    return with_actual_unit(layout)
 
 
-def _with_actual_unit(layout: Layout) -> Layout:
+def with_actual_unit(layout: Layout) -> Layout:
     """Releases before 0.4.0 did not record INSTALL_DQLITE_PY_SYSTEMD_DIR."""
     actual = None if layout.unit_file.exists() else find_unit_file(layout.unit)
     return replace(layout, unit_directory=actual.parent) if actual else layout
@@ -229,7 +208,7 @@ def _saved_flags(layout: Layout) -> Flags:
     return saved.without(RESTORE_FLAGS) if is_restored else saved
 
 
-def _replaced_flags(layout: Layout) -> Flags:
+def readable_flags(layout: Layout) -> Flags:
     """Return the saved flags for a run that does not depend on them, and so must accept a damaged file."""
     try:
         return _saved_flags(layout)
@@ -290,10 +269,11 @@ def _apply(installation: Installation, is_dry_run: bool) -> None:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
     if settings.layout.reinstall_marker.exists():
         steps.append(remove(settings.layout.reinstall_marker))
-    _carry_out(settings.layout, steps, is_dry_run)
+    carry_out_exclusively(settings.layout, steps, is_dry_run)
 
 
-def _carry_out(layout: Layout, steps: list[Step], is_dry_run: bool) -> None:
+def carry_out_exclusively(layout: Layout, steps: list[Step], is_dry_run: bool) -> None:
+    """Apply the steps under the service's lock, or only print them."""
     with nullcontext() if is_dry_run else exclusive(layout):
         carry_out(steps, is_dry_run=is_dry_run)
 
