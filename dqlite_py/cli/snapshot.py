@@ -32,6 +32,7 @@ from dqlite_py.cli.endpoints import (
 )
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
+from dqlite_py.cli.service_backups import find_backups, find_snapshot, keep_directory, with_credentials
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -39,7 +40,6 @@ from dqlite_py.cli.snapshot_options import (
     RECIPIENT_OPTION,
     TIMELINE_OPTION,
     recovery_target_options,
-    resolve_snapshot_path,
     warn,
 )
 from dqlite_py.cli.snapshot_restore import restore_command
@@ -108,7 +108,7 @@ def save_command(
         raise click.UsageError("PATH and --dir cannot be used together: include the directory in PATH, or omit PATH")
     if path is not None and os.path.isdir(path):
         raise click.UsageError(f"{path} is a directory: use --dir {path}, or add a file name to the path")
-    _require_writable(path or directory, recipients)
+    _require_writable(with_credentials(path) if path else keep_directory(directory), recipients)
     if data_dir:
         path = path or _new_path(directory, name, OFFLINE_MEMBER_NAME, recipients)
         _print_written(path, _save_offline(data_dir, path, recipients), recipients, output)
@@ -203,11 +203,12 @@ def write_past_snapshot_command(
     Example:
       dqlite-py snapshot rewind past.zip --dir backup --until '2026-06-01 14:02'
     """
-    _require_writable(path, recipients)
+    _require_writable(with_credentials(path), recipients)
     if os.path.isdir(path):
         raise click.UsageError(
             f"{path} is a directory: PATH must name the new snapshot file, and --dir the backup directory"
         )
+    directory = find_backups(directory)
     manifest = write_snapshot_at(directory, point, path, warn=warn, identities=identities, recipients=recipients)
     _print_written(path, manifest, recipients, output)
 
@@ -272,7 +273,7 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
         raise click.UsageError(
             "--verify and --windows cannot be used together; to check the windows, run `dqlite-py snapshot verify`"
         )
-    inventory = _inventory(place or directory)
+    inventory = _inventory(with_credentials(place) or find_backups(directory))
     if windows:
         _print_windows(inventory, output)
         return
@@ -364,7 +365,7 @@ def verify_command(place: str, directory: str, timeline: int | None, identities:
     Example:
       dqlite-py snapshot verify --dir s3://backups/edge --identity key.txt
     """
-    inventory = _inventory(place or directory, identities)
+    inventory = _inventory(with_credentials(place) or find_backups(directory), identities)
     timelines = list(inventory.timelines.values())
     if timeline is not None:
         timelines = [choose_timeline(inventory, RecoveryTarget(timeline=timeline))]
@@ -392,7 +393,7 @@ def status_command(path: str, directory: str, identities: AgeIdentities, output:
     FILE is a path, or the name of a snapshot in --dir. The command exits with code 1 if the
     snapshot is damaged.
     """
-    path = resolve_snapshot_path(path, directory)
+    path = find_snapshot(path, directory)
     with SnapshotFileReader(path, identities) as opened:
         opened.verify()
         manifest = opened.manifest
@@ -443,7 +444,7 @@ def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
       dqlite-py snapshot prune --dir /mnt/backup --retention 3 --max-age 720h
     """
     policy = RetentionPolicy(count, parsing.duration_parser()("max-age", max_age))
-    inventory, deleted, warnings = _inventory(directory), list[str](), list[str]()
+    inventory, deleted, warnings = _inventory(keep_directory(directory)), list[str](), list[str]()
 
     def on_deleted(path: str) -> None:
         deleted.append(path)
@@ -506,6 +507,7 @@ def delete_command(names: Sequence[str], directory: str) -> None:
 
     Each NAME is a file name in --dir, as shown by `dqlite-py snapshot list`.
     """
+    directory = find_backups(directory)
     present = {found.name: found for found in snapshot_names.list_snapshots(directory)}
     if unknown := [name for name in names if name not in present]:
         raise SnapshotRefused(

@@ -8,12 +8,10 @@ from functools import wraps
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
-from dqlite_py.backup import s3
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
-from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
+from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.config.declaration import ENV_PREFIX
 from dqlite_py.config.misspellings import refuse_misspelled_variables
 from dqlite_py.system.escaping import printable
@@ -26,7 +24,7 @@ DIRECTORY_OPTION = click.option(
     envvar="DQLITE_PY_SNAPSHOT_DIR",
     metavar="DIR",
     callback=lambda _context, _parameter, directory: _directory(directory),
-    help="Backup directory, or s3://BUCKET/PREFIX.",
+    help="Backup directory, or s3://BUCKET/PREFIX. Commands that read backups also find the installed service's.",
 )
 OUTPUT_OPTION = click.option(
     "-o",
@@ -119,16 +117,4 @@ def warn(message: str) -> None:
     click.echo(f"dqlite-py: {printable(message)}", err=True)
 
 
-def resolve_snapshot_path(path: str, directory: str) -> str:
-    """Return the location of a snapshot that is given as a path or as a name in ``directory``."""
-    given = click.get_current_context().get_parameter_source("directory")
-    is_here = given is not ParameterSource.COMMANDLINE and os.path.exists(path)
-    if os.path.dirname(path) or is_here:
-        return path
-    place = os.path.join(directory, path)
-    if not s3.is_s3_url(place) and not os.path.exists(place):
-        raise SnapshotRefused(
-            reason=f"{printable(place)} does not exist: check the name and --dir, or run `dqlite-py snapshot "
-            "list` to see the snapshots"
-        )
-    return place
+resolve_snapshot_path = find_snapshot

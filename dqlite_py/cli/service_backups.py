@@ -1,0 +1,146 @@
+"""The backups of this machine's installed service, and the credentials for its buckets.
+
+The ``snapshot`` commands use them by default. Each function reports its choice on standard error.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from typing import Final
+
+import click
+from click.core import ParameterSource
+
+from dqlite_py.backup import s3, snapshot_names, storage
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
+from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.service_unit import find_unit_file, read_command
+from dqlite_py.errors import DqliteError
+from dqlite_py.system.escaping import printable
+
+# Any of these variables selects credentials, so they must not be mixed with another set.
+_CREDENTIALS: Final = frozenset(
+    f"AWS_{name}"
+    for name in (
+        "ACCESS_KEY_ID",
+        "SECRET_ACCESS_KEY",
+        "SESSION_TOKEN",
+        "PROFILE",
+        "SHARED_CREDENTIALS_FILE",
+        "WEB_IDENTITY_TOKEN_FILE",
+    )
+)
+_OWN_CREDENTIALS_FILE: Final = "~/.aws/credentials"
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceBackups:
+    """The backup settings of an installed service."""
+
+    unit: str
+    locations: tuple[str, ...]  # the destination, and then the mirror if there is one
+    variables: Mapping[str, str]
+
+
+@cache  # a command reads the settings once
+def service_backups() -> ServiceBackups | None:
+    """Return the backup settings of the installed service; None if there is none or they are unreadable."""
+    from dqlite_py.cli.installer.operations import installed_settings  # it imports the whole installer
+
+    try:
+        layout = Layout.of(os.environ.get(INSTANCE_VARIABLE, ""))
+        if not layout.flags_file.exists():
+            return None
+        if os.geteuid() != 0:
+            _say(f"Only root can find the backups and credentials of {layout.unit}.")
+            return None
+        settings = installed_settings(layout)
+        variables = read_command(layout.unit)[1] if find_unit_file(layout.unit) else settings.variables
+    except (DqliteError, OSError) as error:
+        _say(f"Cannot read the backup settings of the installed service: {error}")
+        return None
+    destination = settings.configured.value("snapshot-dir") or f"{os.path.realpath(settings.data_directory)}-snapshots"
+    places = filter(None, (destination, settings.configured.value("snapshot-mirror")))
+    locations = tuple(place if s3.is_s3_url(place) else str(layout.state / place) for place in places)
+    return ServiceBackups(layout.unit, locations, variables)
+
+
+def find_backups(directory: str) -> str:
+    """Return the directory or bucket that a command reads, given the value of its ``--dir``.
+
+    The default is the working directory if it has snapshots, and otherwise the service's destination.
+    """
+    service = service_backups() if _is_default_directory() else None
+    if service is None or _has_snapshots(directory):
+        return keep_directory(directory)
+    destination, *mirrors = service.locations
+    mirror = "".join(f" For its mirror, pass --dir {one}." for one in mirrors)
+    _say(f"Looking in {destination}, where {service.unit} keeps its backups.{mirror}")
+    return with_credentials(destination)
+
+
+def keep_directory(directory: str) -> str:
+    """Return the value of ``--dir`` for a command that changes the service's backups only on request."""
+    if _is_default_directory() and (service := service_backups()):
+        _say(f"Using the current directory. For the backups of {service.unit}, pass --dir {service.locations[0]}.")
+    return with_credentials(directory)
+
+
+def find_snapshot(path: str, directory: str) -> str:
+    """Return the location of a backup that is given as a path, or as the name of a snapshot.
+
+    A name is looked up in ``--dir``, and by default also among the service's backups. Raises
+    SnapshotRefused, which names every place that was searched.
+    """
+    given = click.get_current_context().get_parameter_source("directory")
+    if os.path.dirname(path) or (given is not ParameterSource.COMMANDLINE and os.path.exists(path)):
+        return with_credentials(path)
+    named = os.path.join(directory, path)
+    if s3.is_s3_url(named) or os.path.exists(named):
+        return with_credentials(named)
+    service = service_backups() if _is_default_directory() else None
+    for location in service.locations if service else ():
+        if storage.exists(found := with_credentials(os.path.join(location, path))):
+            _say(f"Found {path} in {location}.")
+            return found
+    elsewhere = f", and {path} is not in {' or '.join(service.locations)}" if service else ""
+    raise SnapshotRefused(
+        reason=f"{printable(f'{named} does not exist{elsewhere}')}: check the name and --dir, or run `dqlite-py "
+        "snapshot list` to see the snapshots"
+    )
+
+
+def with_credentials(location: str) -> str:
+    """Return ``location``. If it is in one of the service's buckets, first adopt the service's S3 settings.
+
+    The user's own variables and credentials take precedence, because the service's may allow only uploads.
+    """
+    service = service_backups() if s3.is_s3_url(location) else None
+    if service is None or _bucket(location) not in map(_bucket, filter(s3.is_s3_url, service.locations)):
+        return location
+    has_own = not _CREDENTIALS.isdisjoint(os.environ) or os.path.exists(os.path.expanduser(_OWN_CREDENTIALS_FILE))
+    names = {name for name in service.variables if name.startswith("AWS_") and name not in os.environ}
+    if adopted := sorted(names - _CREDENTIALS if has_own else names):
+        os.environ.update({name: service.variables[name] for name in adopted})
+        _say(f"Using {', '.join(adopted)} of {service.unit}{', with your own credentials' if has_own else ''}.")
+    return location
+
+
+def _bucket(url: str) -> str:
+    return s3.split_url(url)[0]
+
+
+def _has_snapshots(directory: str) -> bool:
+    return os.access(directory, os.R_OK) and bool(snapshot_names.list_snapshots(directory))
+
+
+def _is_default_directory() -> bool:
+    return click.get_current_context().get_parameter_source("directory") is ParameterSource.DEFAULT
+
+
+def _say(text: str) -> None:
+    click.echo(printable(text), err=True)
