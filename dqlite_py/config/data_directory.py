@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import stat
+from ipaddress import ip_address
 from threading import Thread, Timer
 
 from dqlite_py.errors import InvalidSetting
@@ -25,6 +26,17 @@ OTHER_DIRECTORY_ADVICE = "choose another directory"
 OWNER_ADVICE = "run the server as the owner, or correct the ownership and permissions"
 PEER_URLS_FILE = "peer-urls.json"
 """The peer URLs that the member advertised at its last start. Only a hint: it may be missing."""
+ADDRESS_FILE = "address"
+"""The address to which ``--follow-address`` last moved the member. It is replaced only when that address changes."""
+
+
+def followed_address(data_directory: str) -> str:
+    """Return the address to which the member in this data directory last moved; "" if it never moved."""
+    try:
+        with open(f"{data_directory}/{ADDRESS_FILE}", encoding="ascii") as file:
+            return str(ip_address(file.read().strip()))
+    except (OSError, ValueError):
+        return ""
 
 
 def last_peer_urls(directory: str) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from ipaddress import ip_interface
 from typing import Any
 
 from dqlite_py.config.endpoint import ALL_SCHEMES, TCP_SCHEMES, Endpoint
@@ -124,6 +125,14 @@ def parse_log_outputs(setting: str, value: Any) -> tuple[str, ...]:
 def parse_names(setting: str, value: Any) -> tuple[str, ...]:
     """Parse a list, or comma-separated text, into a tuple."""
     return tuple(parse_list(setting, value))
+
+
+def parse_ip_addresses(setting: str, value: Any) -> tuple[str, ...]:
+    """Parse a list of IP addresses into their normal form. A prefix length is dropped."""
+    try:
+        return tuple(str(ip_interface(item).ip) for item in parse_list(setting, value))
+    except ValueError as error:
+        raise InvalidSetting(setting=setting, reason=f"must list IP addresses: {error}") from None
 
 
 def parse_names_or_wildcard(setting: str, value: Any) -> tuple[str, ...]:

@@ -87,6 +87,24 @@ class MemberConfig:
         placeholder="URLS",
         may_be_empty=True,
     )
+    follows_address: bool = switch_setting(
+        "follow-address",
+        "When this machine loses the IP address in --initial-advertise-peer-urls, advertise its new address "
+        "instead, to members and to clients.",
+    )
+    address_interface: str = text_setting(
+        "address-interface",
+        "Network interface from which --follow-address takes a new address.",
+        placeholder="NAME",
+        default_text="the interface that had the previous address",
+    )
+    excluded_addresses: tuple[str, ...] = setting(
+        "exclude-addresses",
+        parsing.parse_ip_addresses,
+        "",
+        "Virtual IP addresses, which --follow-address never takes.",
+        placeholder="LIST",
+    )
     data_dir_link: str = ""  # the path given as data-dir, if that is a symbolic link
     metrics_port_required: bool = True  # false for the default URL, whose port may be in use
 

@@ -210,7 +210,7 @@ LISTS = [
 @pytest.mark.parametrize("name", [setting.name for setting in LISTS])
 def test_every_list_setting_accepts_a_yaml_list(name: str, is_flow_style: bool) -> None:
     (setting,) = (one for one in LISTS if one.name == name)
-    items = ITEMS.get(name, URLS if setting.placeholder == "URLS" else ["a.example", "b.example"])
+    items = ITEMS.get(name, URLS if setting.placeholder == "URLS" else ["10.0.0.1", "10.0.0.2"])
     Path("server.yml").write_text(yaml.safe_dump({name: items}, default_flow_style=is_flow_style))
     assert setting.parse(name, read_config_file("server.yml")[name]) == setting.parse(name, ",".join(items))
 

@@ -1,0 +1,138 @@
+"""The choice of the address at which other machines reach this one. The installer and the server share it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from ipaddress import ip_address
+from typing import Final
+
+from dqlite_py.errors import StartRefused
+from dqlite_py.system.interfaces import Address, Interface, Network
+
+# The interfaces of container networks and placeholders. Other machines cannot reach their addresses.
+_INTERNAL_NAME: Final = re.compile(
+    r"lo|br-[0-9a-f]{12}|veth[0-9a-f]{7,}|tunl0|vxlan.*\.calico"
+    r"|(dummy|cni|flannel|docker|podman|virbr|lxc|lxdbr|kube-|cali|cilium_|nodelocaldns).*"
+)
+_PLACEHOLDER_KINDS: Final = ("sit", "ipip", "ip6tnl", "gre", "gretap", "erspan", "ifb")  # drivers create such devices
+
+
+def choose_address(
+    network: Network,
+    *,
+    given: str = "",
+    installed: str = "",
+    node_ips: Sequence[str] = (),
+    interface: str = "",
+    excluded: Collection[str] = (),
+) -> str:
+    """Return the address that this machine advertises.
+
+    The order of precedence is: ``given``, ``installed`` while the machine has it, k3s's
+    ``node_ips``, an address of ``interface``, and detection. Detection ignores dummy interfaces and
+    container networks. The result is never one of the ``excluded`` virtual addresses. Raises
+    StartRefused if there is no address, or if the result would be a guess.
+    """
+    virtual = {_normalized(one) for one in excluded}
+    if given:
+        if _normalized(given) in virtual:
+            raise _refused(f"{given} is a virtual address, which moves between machines")
+        return given
+    for ip in map(_normalized, (installed, *node_ips)):
+        if ip not in virtual and network.interface_with(ip):
+            return ip
+    if node_ips:
+        raise _refused(f"k3s's node-ip {','.join(node_ips)} is not an address of this machine alone")
+    lost = installed if is_ip_address(installed) else ""
+    eligible = [one for one in network.interfaces if (one.name == interface if interface else is_external(one))]
+    candidates = {one.name: found for one in eligible if (found := _usable_addresses(one, virtual, lost))}
+    if not interface:
+        return _detect(network, candidates, lost)
+    if not candidates:
+        raise _refused(f"the interface {interface} has no usable address")
+    return _on_cluster_subnet(network, candidates, lost) or candidates[interface][0].ip
+
+
+def is_external(interface: Interface) -> bool:
+    """Return whether ``interface`` can connect this machine to others."""
+    is_unused = not interface.addresses and (interface.is_port or interface.kind in _PLACEHOLDER_KINDS)
+    return not (is_unused or interface.kind == "dummy" or _INTERNAL_NAME.fullmatch(interface.name))
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether ``host`` is an IP address rather than a name."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _normalized(host: str) -> str:
+    ip = host.partition("/")[0]
+    return str(ip_address(ip)) if is_ip_address(ip) else host
+
+
+def _usable_addresses(interface: Interface, virtual: Collection[str], lost: str) -> list[Address]:
+    """Return the addresses that may be advertised, with the most stable one first.
+
+    A ``lost`` address is only replaced within its IP version, because IPv6 is often configured before DHCP responds.
+    """
+    usable = [
+        one
+        for one in interface.addresses
+        if interface.is_up and one.ip not in virtual and (not lost or _is_same_version(one.ip, lost))
+        if not ip_address(one.ip).is_link_local and not ip_address(one.ip).is_loopback
+    ]
+    # Load balancers add their addresses with the longest prefix.
+    return sorted(usable, key=lambda one: (":" in one.ip, one.is_deprecated, one.is_secondary, one.prefix_length == 32))
+
+
+def _is_same_version(one: str, other: str) -> bool:
+    return (":" in one) == (":" in other)
+
+
+def _on_cluster_subnet(network: Network, candidates: Mapping[str, list[Address]], lost: str) -> str:
+    """Return an address in the subnet of the ``lost`` one or of another server, or ""."""
+    neighbours = filter(None, (lost, *(route.server for route in network.towards)))
+    addresses = [one for found in candidates.values() for one in found]
+    return next((one.ip for ip in neighbours for one in addresses if one.is_on_link(ip)), "")
+
+
+def _detect(network: Network, candidates: Mapping[str, list[Address]], lost: str) -> str:
+    if lost:
+        if address := _on_cluster_subnet(network, candidates, lost):
+            return address
+        if sum(map(is_external, network.interfaces)) > 1:  # the remaining route may lead to an uplink
+            raise _refused(f"this machine no longer has the address {lost}, and has several interfaces")
+    if address := _routed_address(network, candidates):
+        return address
+    best = [found[0].ip for found in candidates.values()]
+    best = [ip for ip in best if ":" not in ip] or best
+    if len(best) > 1:
+        raise _refused(f"this machine has several addresses ({', '.join(best)}), and no default route selects one")
+    if not best:
+        raise _refused("this machine has no address that other machines can reach")
+    return best[0]
+
+
+def _routed_address(network: Network, candidates: Mapping[str, list[Address]]) -> str:
+    """Return the address of the interface that leads to the cluster, or else has the default route; "" if none does."""
+    exits = []
+    for server in network.towards:
+        if ip_address(server.source).is_loopback:  # the whole cluster runs on this machine
+            return server.source
+        if interface := network.interface_with(server.source):
+            exits.append((interface.name, server.server, server.source))
+    defaults = [route for route in network.routes if route.destination.endswith("/0")]
+    defaults.sort(key=lambda route: (":" in route.destination, route.metric))
+    exits += [(route.interface, route.destination, route.source) for route in defaults]
+    for name, destination, source in exits:
+        if found := [one for one in candidates.get(name, ()) if _is_same_version(one.ip, destination)]:
+            return next((one for one in found if one.ip == source and not one.is_secondary), found[0]).ip
+    return ""
+
+
+def _refused(problem: str) -> StartRefused:
+    return StartRefused(reason=f"{problem}; pass this machine's address with --address")
