@@ -10,6 +10,28 @@ show() {
     mount --bind -o ro "$1" "$root$2"
 }
 
+# Mount what a kubelet and its containers need, without access to the real machine's settings.
+allow_containers() {
+    # In this namespace, the root of each hierarchy is the cgroup that the caller has made.
+    mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
+    mount --mkdir -t cgroup2 cgroup2 sys/fs/cgroup/unified
+    while IFS=: read -r _ controllers _; do
+        case $controllers in '' | name=*) continue ;; esac
+        mount --mkdir -t cgroup -o "$controllers" cgroup "sys/fs/cgroup/$controllers"
+    done <proc/self/cgroup
+    # These settings belong to the machine's own network namespace.
+    for protocol in ipv4 ipv6; do mount --bind "/proc/sys/net/$protocol" "proc/sys/net/$protocol"; done
+    # The kubelet would change these for the whole kernel. It finds files with its values instead.
+    for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+        kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+        file=$(mktemp -p run)
+        echo "${setting#*=}" >"$file"
+        mount --bind "$file" "proc/sys/${setting%=*}"
+    done
+    ln -s null dev/kmsg
+    ln -sfn /run var/run
+}
+
 hostname "$name"
 mount --bind "$root" "$root" # pivot_root needs a mount point
 if [ -d "$root/usr.upper" ]; then # packages.py has made /usr writable
@@ -28,7 +50,6 @@ mount --bind run run # some sandbox options hide a /run that is no mount point
 mount -t proc proc proc
 mount --bind -o ro proc/sys proc/sys
 mount -t sysfs -o ro sysfs sys
-mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/{null,zero,full,random,urandom,tty} dev
 mkdir -m 1777 dev/shm
@@ -36,6 +57,7 @@ mkdir dev/pts
 mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
 ln -s pts/ptmx dev/ptmx
 ln -s /proc/self/fd dev/fd
+if [ -d etc/containerd ]; then allow_containers; else mount -t cgroup2 cgroup2 sys/fs/cgroup; fi
 
 pivot_root . .
 umount --lazy .

@@ -29,6 +29,20 @@ def make_cgroup() -> Path:
     """Return a new, empty cgroup."""
     parent = own_cgroup()
     assert parent is not None
+    return _make_below(parent)
+
+
+def make_v1_cgroups() -> list[Path]:
+    """Return a new, empty cgroup in each hierarchy of cgroup v1."""
+    groups = [_make_below(parent) for parent in {*own_v1_cgroups().values()}]
+    for group in groups:
+        for name in ("cpuset.cpus", "cpuset.mems"):  # they are empty in a new cgroup
+            if (group / name).exists():
+                (group / name).write_text((group.parent / name).read_text())
+    return groups
+
+
+def _make_below(parent: Path) -> Path:
     group = Path(tempfile.mkdtemp(prefix="dqlite-py-test-", dir=parent))
     group.chmod(0o755)
     return group

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -149,13 +150,16 @@ class SystemdMachine:
     def boot(self) -> None:
         """Start systemd, which starts the enabled services; do not wait for these."""
         group = cgroups.make_cgroup()
-        self._power.callback(cgroups.remove_cgroup, group)
+        groups = [group, *(cgroups.make_v1_cgroups() if (self.path / "etc/containerd").exists() else ())]
+        for one in groups:
+            self._power.callback(cgroups.remove_cgroup, one)
+        moves = "".join(f"echo $$ >{shlex.quote(str(one))}/cgroup.procs && " for one in groups)
         ready = self.path / "run/systemd/private"
         ready.unlink(missing_ok=True)
         with (self.path / "var/log/units/systemd.log").open("ab") as log:
             boot = subprocess.Popen(
                 [
-                    *("sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', str(group)),
+                    *("sh", "-c", f'{moves}exec "$@"', "sh"),
                     *(*self._network, "unshare", "--mount", "--propagation=private", "--uts"),
                     *("--ipc", "--cgroup", "--pid", "--kill-child", "bash", str(HERE / "boot.sh")),
                     *(str(self.path), self.name),
@@ -249,6 +253,10 @@ class SystemdMachine:
         """Run shell commands to completion, in the directory of the checkout."""
         return self._machine.run(text, INSTALL_TIMEOUT_S)
 
+    def configure_network(self, text: str) -> None:
+        """Run shell commands in the machine's network namespace, which also exists while it is off."""
+        subprocess.run([*self._network, "sh", "-ec", text], check=True)
+
     def serve(self, text: str) -> None:
         """Start a server command in the background. It runs until the machine stops."""
         self._machine.serve(text)
@@ -262,7 +270,7 @@ class SystemdMachine:
     def logs(self) -> str:
         """Return the end of the services' logs."""
         files = sorted((self.path / "var/log/units").glob("*.log"))
-        return "".join(f"--- {one.name}\n{one.read_text()[-3000:]}" for one in files)
+        return "".join(f"--- {one.name}\n{one.read_text(errors='replace')[-3000:]}" for one in files)
 
     @property
     def program(self) -> Path:

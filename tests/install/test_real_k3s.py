@@ -37,6 +37,7 @@ from tests.install.k3s_servers import (
     CONFIG,
     INSTALLER,
     K3S_DATA,
+    K3S_NODES,
     SETTINGS,
     call,
     copy_k3s,
@@ -48,17 +49,16 @@ from tests.install.k3s_servers import (
     without_download,
 )
 from tests.install.packages import PACKAGE_TOOLS, copy_package, deb_of_checkout, install_deb, package_of_checkout
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SystemdMachine, booted
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
 from tests.install.test_recovery_pages import SNAPSHOT, follow
-from tests.kit.requirements import program
 from tests.kubernetes.api_client import ApiError
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.long,
     pytest.mark.timeout(7200),  # k3s may have to be built
-    pytest.mark.requires(*SYSTEMD_MACHINES, *PACKAGE_TOOLS, program("curl", "curl")),
+    pytest.mark.requires(*K3S_NODES, *PACKAGE_TOOLS),
 ]
 
 TIMEOUT_S = 300.0

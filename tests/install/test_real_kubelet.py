@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
-import io
 import json
 import os
 import shlex
-import tarfile
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,16 +17,11 @@ from harness.processes import eventually
 from harness.toolchains import conda_programs
 from tests.docs.control_plane import CONFIG, STORE, VERSION, ControlPlane, programs
 from tests.docs.pages import PageRunner, member_command
-from tests.install.cgroups import own_v1_cgroups, remove_cgroup
-from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, ROOT_USER, Requirement, program
+from tests.install.cgroups import make_v1_cgroups, remove_cgroup
+from tests.install.containers import CONTAINERS, IMAGE, image
+from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, ROOT_USER, program
 
-BUSYBOX = Path("/bin/busybox")
-IMAGE = "localhost/busybox:test"
 TIMEOUT_S = 180.0
-
-
-def why_no_static_busybox() -> str:
-    return "" if BUSYBOX.exists() and b"/ld-linux" not in BUSYBOX.read_bytes() else "apt install busybox-static"
 
 
 pytestmark = [
@@ -39,36 +30,9 @@ pytestmark = [
     pytest.mark.timeout(1200),
     pytest.mark.requires(
         *(ROOT_USER, MOUNTS, NETWORK_NAMESPACES, program("curl", "curl"), program("openssl", "openssl")),
-        *(program("containerd", "containerd"), program("runc", "runc")),
-        program("/usr/lib/cni/loopback", "containernetworking-plugins"),
-        Requirement("busybox-static", why_no_static_busybox),
-        Requirement("cgroup-v1", lambda: "" if "memory" in own_v1_cgroups() else "boot with cgroup v1 controllers"),
+        *CONTAINERS,
     ),
 ]
-
-
-def archive(files: dict[str, bytes]) -> bytes:
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w") as tar:
-        for name, content in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
-            tar.addfile(entry, io.BytesIO(content))
-    return buffer.getvalue()
-
-
-def image() -> bytes:
-    """Return an image that only has BusyBox. By default it sleeps, so it can also be a pod's sandbox."""
-    layer = archive({"busybox": BUSYBOX.read_bytes()})
-    config = {
-        "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
-        "os": "linux",
-        "config": {"Entrypoint": ["/busybox", "sleep", "86400"]},
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
-    }
-    manifest = [{"Config": "config.json", "RepoTags": [IMAGE], "Layers": ["layer.tar"]}]
-    documents = {"config.json": config, "manifest.json": manifest}
-    return archive({"layer.tar": layer} | {name: json.dumps(value).encode() for name, value in documents.items()})
 
 
 @contextmanager
@@ -77,11 +41,8 @@ def running_node(machine: Machine) -> Iterator[None]:
     kubelet = conda_programs("kubernetes-node", VERSION, build=True) / "kubelet"
     (machine.folder / "kubeconfig").write_text(json.dumps(CONFIG))
     (machine.folder / "image.tar").write_bytes(image())
-    groups = [Path(tempfile.mkdtemp(prefix="dqlite-py-test-", dir=parent)) for parent in {*own_v1_cgroups().values()}]
+    groups = make_v1_cgroups()
     try:
-        for name in ("cpuset.cpus", "cpuset.mems"):  # they are empty in a new cgroup
-            for group in (group for group in groups if (group / name).exists()):
-                (group / name).write_text((group.parent / name).read_text())
         # `ip netns exec` mounts a new /sys, so the cgroups are reached through this process's root.
         moves = "".join(f"echo $$ >/proc/{os.getpid()}/root{group}/cgroup.procs && " for group in groups)
         script = shlex.join(["bash", str(Path(__file__).with_name("node.sh")), str(kubelet)])

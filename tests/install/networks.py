@@ -1,0 +1,28 @@
+"""Changes to a test machine's network, whose namespace outlives each boot."""
+
+from __future__ import annotations
+
+from tests.install.roots import SystemdMachine
+
+GATEWAY = "10.0.0.250"  # nothing has this address
+
+
+def cut_power(machine: SystemdMachine) -> None:
+    """Switch a machine off so that it is silent, and loses its addresses, routes and virtual devices.
+
+    After ``power_off`` alone, its kernel would still close connections and respond to ARP requests.
+    """
+    machine.configure_network("ip link set eth0 down && ip address flush dev eth0")
+    machine.power_off()
+    machine.configure_network("for name in cni0 flannel.1; do [ ! -e /sys/class/net/$name ] || ip link del $name; done")
+
+
+def connect(machine: SystemdMachine, address: str) -> None:
+    """Bring the link up with this as its only IPv4 address, as a DHCP client does. The machine may be off."""
+    machine.configure_network(f"""
+        echo 1 >/proc/sys/net/ipv4/conf/eth0/arp_notify
+        ip -4 address flush dev eth0
+        ip address add {address}/24 dev eth0
+        ip link set eth0 up
+        ip route replace default via {GATEWAY}
+    """)
