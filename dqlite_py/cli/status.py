@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable
 from functools import partial
@@ -12,14 +11,13 @@ from typing import Any, Final
 import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
-from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, read_record
+from dqlite_py.cli.k3s_findings import local_k3s_findings
 from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
-from dqlite_py.errors import StartRefused
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.catch_up import fault_tolerance_notes
 from dqlite_py.status.findings import (
@@ -59,39 +57,14 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
         print_rows([status_row(view, report) for report in view.reports], output)
     else:
         _print_members(view, everybody=cluster)
-    for problem in problems:
+    findings = [*problems, *local_k3s_findings(view)]
+    for problem in findings:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
     for note in (*_ca_notes(view), *fault_tolerance_notes(view.members if cluster and not problems else ())):
         click.echo(f"dqlite-py: note: {note}", err=True)
-    has_k3s_problem = _report_local_k3s(view)
     # A health check of one server must not fail, and get it restarted, because another is down.
-    failures = [problem for problem in problems if not problem.is_advisory]
-    return 1 if has_k3s_problem or any(cluster or not failure.is_about_other_member for failure in failures) else 0
-
-
-def _report_local_k3s(view: ClusterView) -> bool:
-    """Report a k3s on this machine that does not use this machine's datastore, and return whether it should."""
-    layout = Layout()
-    identity = layout.data / "identity.json"
-    if not os.access(identity, os.R_OK):  # there is no service, or the user is not root
-        return False
-    from dqlite_py.cli.installer.k3s import Datastore, read_k3s, unit_drop_in
-
-    try:
-        cluster_id = read_record(identity).get("cluster_id")
-        if not any(f"{report.status.header.cluster_id:016x}" == cluster_id for report in view.reports):
-            return False
-        k3s, is_expected = read_k3s(), unit_drop_in(Layout.of("")).exists()
-    except (StartRefused, OSError) as error:
-        click.echo(f"dqlite-py: note: cannot tell which datastore k3s uses: {error}", err=True)
-        return False
-    urls = [*(url for member in view.members for url in member.clientURLs), f"http://localhost:{DEFAULT_CLIENT_PORT}"]
-    if not k3s.program or k3s.uses(layout, urls):
-        return False
-    remedy = "Run `dqlite-py service install --k3s`" if k3s.datastore is Datastore.NONE else "See docs/migration.md"
-    text = f"k3s on this machine does not use this datastore; it has {k3s.datastore.value}. {remedy}"
-    click.echo(f"dqlite-py: {'' if is_expected else 'note: '}{text}", err=True)
-    return is_expected
+    failures = [problem for problem in findings if not problem.is_advisory]
+    return 1 if any(cluster or not failure.is_about_other_member for failure in failures) else 0
 
 
 def _ca_notes(view: ClusterView) -> list[str]:

@@ -7,24 +7,27 @@ from pathlib import Path
 
 from dqlite_py.cli.installer.credentials import has_user, system_tool
 from dqlite_py.cli.installer.help_files import remove_help
-from dqlite_py.cli.installer.layout import PROXY_UNIT, SCRIPT_PREFIX, Layout, Program, has_systemd, known_services
+from dqlite_py.cli.installer.layout import PRODUCT, SCRIPT_PREFIX, Layout, Program, has_systemd, known_services
 from dqlite_py.cli.installer.steps import Step, remove, run
 
 
-def unit_files(layout: Layout) -> list[Path]:
-    """Return the units that may belong to a service."""
-    return [layout.unit_file] if layout.instance else [layout.unit_directory / PROXY_UNIT, layout.unit_file]
-
-
 def remove_units(layout: Layout) -> Iterator[Step]:
-    """Yield the steps that stop a service and remove its units."""
-    for path in unit_files(layout):
-        if path.exists() and has_systemd():
+    """Yield the steps that stop a service and remove its units. Path units go first, because they start others."""
+    companions = () if layout.instance else (f"{PRODUCT}.*.path", f"{PRODUCT}.*.service")
+    return remove_unit_files(layout, *companions, layout.unit)
+
+
+def remove_unit_files(layout: Layout, *patterns: str) -> Iterator[Step]:
+    """Yield the steps that disable, stop and delete the existing units that match ``patterns``, in that order."""
+    if not has_systemd():
+        return
+    for pattern in patterns:
+        for path in sorted(layout.unit_directory.glob(pattern)):
             yield run("systemctl", "disable", "--quiet", path.name)
             if is_systemd_running():
                 yield run("systemctl", "stop", path.name)
             yield remove(path)
-    if has_systemd() and is_systemd_running():
+    if is_systemd_running():
         yield run("systemctl", "daemon-reload")
 
 

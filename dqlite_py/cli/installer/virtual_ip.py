@@ -1,0 +1,168 @@
+"""The facts, checks and steps of ``--virtual-ip``. Its unit runs the module ``keepalived``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from pathlib import Path
+from typing import Final
+
+from dqlite_py.cli.installer.credentials import system_tool
+from dqlite_py.cli.installer.flags import read_text
+from dqlite_py.cli.installer.k3s import K3S_UNIT
+from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, ApiServer, is_taken, link_of
+from dqlite_py.cli.installer.layout import Layout, Program
+from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
+from dqlite_py.cli.installer.steps import Step, carry_out, execute, run, warn, write
+from dqlite_py.cli.installer.units import _argument, _quoted
+from dqlite_py.errors import StartRefused
+from dqlite_py.system.escaping import printable
+from dqlite_py.system.interfaces import Network
+
+VIRTUAL_IP_UNIT: Final = "dqlite-py.virtual-ip.service"
+_START_TIMEOUT_S: Final = 20.0
+_POLL_INTERVAL_S: Final = 0.2
+_TUNNEL_KINDS: Final = ("wireguard", "tun", "ipip", "sit", "gre", "ppp")
+
+
+def find_keepalived() -> str:
+    """Return the path of keepalived, or "" if it is not installed."""
+    return system_tool("keepalived")
+
+
+def is_virtual_ip_taken(address: str, network: Network, *, api_url: str, k3s_server_directory: Path) -> bool:
+    """Return whether a machine on the link responds at ``address`` without a certificate of this machine's k3s.
+
+    A machine that is about to join has no such CA yet, so it must not check an inherited address.
+    """
+    is_local = _parse(address) and link_of(address, network)
+    return bool(is_local) and is_taken(address, ApiServer(api_url, k3s_server_directory))
+
+
+def virtual_ip_problem(layout: Layout) -> str:
+    """Return why this machine cannot take the virtual IP now; "" if it can, or if it has no such unit."""
+    if not (layout.unit_directory / VIRTUAL_IP_UNIT).exists():
+        return ""
+    try:
+        return PROBLEM_FILE.read_text()
+    except FileNotFoundError:  # systemd deletes it when the unit stops
+        return f"keepalived is not running; start it with `systemctl start {VIRTUAL_IP_UNIT}`"
+
+
+def check_virtual_ip(
+    address: str,
+    own_address: str,
+    network: Network,
+    keepalived: str,
+    member_addresses: Collection[str],
+    *,
+    is_taken: bool = False,
+) -> None:
+    """Raise StartRefused unless this machine can hold ``address``. ``is_taken`` is from ``is_virtual_ip_taken``."""
+    own = [one.ip for interface in network.interfaces if interface.name != DEVICE for one in interface.addresses]
+    if (ip := _parse(address)) is None:
+        reason = "it is not an IP address; give one such as 192.168.1.50, without a prefix length or port"
+    elif ip in map(_parse, (own_address, *own, *member_addresses)):
+        reason = "it is the address of one of the cluster's machines; choose an unused one outside the DHCP range"
+    elif obstacle := _link_obstacle(ip, network):
+        reason = f"{obstacle}; it must be an unused address of an Ethernet subnet that all servers share"
+    elif is_taken:
+        reason = "another machine or cluster responds at this address; choose an unused one outside the DHCP range"
+    elif not keepalived:
+        reason = "keepalived is not installed; run `apt-get install keepalived` or `dnf install keepalived` first"
+    else:
+        return
+    raise StartRefused(reason=f"--virtual-ip {printable(address)}: {reason}")
+
+
+def _parse(text: str) -> IPv4Address | IPv6Address | None:
+    with suppress(ValueError):
+        return None if "%" in text else ip_address(text)
+    return None
+
+
+def _link_obstacle(ip: IPv4Address | IPv6Address, network: Network) -> str:
+    name = link_of(str(ip), network)
+    interface = next((one for one in network.interfaces if one.name == name), None)
+    if interface is None:
+        return "no interface of this machine is on its subnet"
+    if interface.kind in _TUNNEL_KINDS:
+        return f"{name} is a tunnel"
+    subnets = [ip_network((one.ip, one.prefix_length), strict=False) for one in interface.addresses]
+    is_reserved = any(ip in (subnet.network_address, subnet.broadcast_address) for subnet in subnets)
+    return "it is a link-local, network or broadcast address" if ip.is_link_local or is_reserved else ""
+
+
+def virtual_ip_steps(
+    address: str, keepalived: str, layout: Layout, program: Program, *, api_url: str, k3s_server_directory: Path
+) -> Iterator[Step]:
+    """Yield the steps that install and start the unit. It keeps running, and keeps the address, if it is unchanged.
+
+    The unit names no interface and no machine's address, so it stays valid when those change.
+    """
+    path = layout.unit_directory / VIRTUAL_IP_UNIT
+    text = _unit(program, [keepalived, ip_address(address), api_url, k3s_server_directory])
+    # Stopping comes first, so that a repeated run never finds new settings beside an old process.
+    yield Step(f"stop {VIRTUAL_IP_UNIT} if its settings change", partial(_stop_if_different, path, text))
+    yield write(path, text)
+    yield run("systemctl", "enable", "--quiet", VIRTUAL_IP_UNIT)
+    yield Step(f"run systemctl start {VIRTUAL_IP_UNIT}", partial(_start, layout))
+
+
+def remove_virtual_ip(layout: Layout) -> Iterator[Step]:
+    """Yield the steps that release the address and remove the unit, if there is one."""
+    yield Step(
+        f"remove {VIRTUAL_IP_UNIT} if it exists",
+        lambda: carry_out(remove_unit_files(layout, VIRTUAL_IP_UNIT), is_dry_run=False),
+    )
+
+
+def _unit(program: Program, arguments: list[object]) -> str:
+    return f"""\
+[Unit]
+Description=Virtual IP of the Kubernetes API (keepalived)
+# At shutdown, another machine takes the address before k3s stops.
+After=network.target {K3S_UNIT}
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart={_quoted(program.python)} -I -m dqlite_py.cli.installer.keepalived {" ".join(map(_argument, arguments))}
+# A killed keepalived cannot release the address itself.
+ExecStopPost=/bin/sh -c '[ ! -e /sys/class/net/{DEVICE} ] || ip link delete {DEVICE}'
+Restart=always
+RestartSec=2
+KillMode=mixed
+TimeoutStopSec=5
+RuntimeDirectory={RUNTIME_DIRECTORY.name}
+# A busy machine must still send its advertisements in time.
+Nice=-10
+
+CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_DAC_READ_SEARCH
+NoNewPrivileges=yes
+ProtectSystem=strict
+ProtectHome=read-only
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def _stop_if_different(path: Path, text: str) -> None:
+    if read_text(path) not in ("", text) and is_systemd_running():
+        execute(["systemctl", "stop", path.name])
+
+
+def _start(layout: Layout) -> None:
+    """Start the unit, and warn if it does not become eligible. It keeps trying, so that is no failure."""
+    if not is_systemd_running():
+        return
+    execute(["systemctl", "daemon-reload"])
+    execute(["systemctl", "start", "--no-block", VIRTUAL_IP_UNIT])
+    deadline_s = time.monotonic() + _START_TIMEOUT_S
+    while (problem := virtual_ip_problem(layout)) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_INTERVAL_S)
+    if problem:
+        warn(f"this machine cannot take the virtual IP yet: {problem}. See `journalctl -u {VIRTUAL_IP_UNIT}`")
