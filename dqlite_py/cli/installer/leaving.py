@@ -1,22 +1,35 @@
-"""What ``service uninstall`` does."""
+"""What ``service uninstall`` does: it leaves the cluster as ``departure`` decides, and removes the service."""
 
 from __future__ import annotations
 
 import os
 import shlex
+import sys
+import time
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Final
 
+from dqlite_py.cli.installer.departure import Departure, Member, Membership, decide
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import unit_drop_in
-from dqlite_py.cli.installer.layout import Layout, Program
+from dqlite_py.cli.installer.layout import Layout, Program, exclusive
 from dqlite_py.cli.installer.operations import (
-    carry_out_exclusively,
+    installed_settings,
     is_installed,
     not_installed,
     readable_flags,
     with_actual_unit,
 )
 from dqlite_py.cli.installer.removal import removal_steps
-from dqlite_py.cli.installer.steps import remove, say, write
+from dqlite_py.cli.installer.steps import carry_out, execute, remove, say, warn, write
+from dqlite_py.errors import DqliteError
+
+if TYPE_CHECKING:
+    from dqlite_py.cli.installer.own_cluster import OwnCluster
+
+LEAVE_TIMEOUT_S: Final = 30.0  # for a start, an election, or another member that leaves at the same time
+_RETRY_INTERVAL_S: Final = 0.5
+_CANCEL_TIME_S: Final = 15
 
 
 def runs_program(layout: Layout, program: Program) -> bool:
@@ -32,10 +45,75 @@ def uninstall(layout: Layout, program: Program, *, with_data: bool, may_return: 
     name = readable_flags(layout).value("name") or os.uname().nodename
     will_return = may_return and is_installed(layout)  # `undo-migration` leaves settings without a service
     marker = write(layout.reinstall_marker, "") if will_return else remove(layout.reinstall_marker)
-    carry_out_exclusively(layout, [marker, *removal_steps(layout, program, with_data=with_data)], is_dry_run)
+    with nullcontext() if is_dry_run else exclusive(layout):
+        departure = _depart(layout, with_data=with_data, is_dry_run=is_dry_run)
+        if departure.warning:
+            warn(departure.warning)
+            if sys.stderr.isatty() and not (is_dry_run or may_return):  # a question would block scripts
+                warn(f"uninstalling in {_CANCEL_TIME_S} s; press Ctrl-C to cancel")
+                time.sleep(_CANCEL_TIME_S)
+        carry_out([marker, *removal_steps(layout, program, with_data=with_data)], is_dry_run=is_dry_run)
     if not with_data:
         say(f"Kept the data in {layout.state}, and the token and certificates in {layout.settings}.")
     if not layout.instance and unit_drop_in(layout).exists():
         say("k3s is still configured for this datastore, and does not work on this machine without it.")
-    say("If this server is still a member of a cluster, it counts toward the quorum.")
-    say(f"To remove it, run '{layout.name} member remove {shlex.quote(name)}' on another server.")
+    if departure.stays_member:
+        say("If this server is still a member of a cluster, it counts toward the quorum.")
+        say(f"To remove it, run '{layout.name} member remove {shlex.quote(name)}' on another server.")
+
+
+def _depart(layout: Layout, *, with_data: bool, is_dry_run: bool) -> Departure:
+    """Leave the cluster if that is decided, and return the last decision. A damaged service causes only a warning."""
+    from click import ClickException
+
+    from dqlite_py.cli.installer.own_cluster import own_cluster
+
+    try:
+        settings = installed_settings(layout)
+        if not settings.has_data:
+            return Departure(stays_member=True)  # it may have lost its disk
+        with own_cluster(settings) as cluster:
+            departure = decide(cluster.read(), with_data=with_data)
+            if departure.removals and not is_dry_run:
+                return _leave(cluster, departure, layout)
+    except (DqliteError, OSError, ClickException) as error:
+        warn(str(error))
+        return decide(Membership(0, ()), with_data=with_data)
+    if departure.must_start:
+        say(f"+ run systemctl start {layout.unit}")
+    for member in departure.removals:
+        say(f"+ remove the {member.role} {member.name} from the cluster")
+    return departure
+
+
+def _leave(cluster: OwnCluster, departure: Departure, layout: Layout) -> Departure:
+    """Carry out the removals, and return the decision for the state that results.
+
+    A failed call may have taken effect, so the member list is read before each attempt.
+    """
+    from dqlite_py.cli.endpoints import CallRefused
+
+    if departure.must_start:
+        say(f"Starting {layout.unit}, because the other members need its vote to remove it.")
+        execute(["systemctl", "start", "--no-block", layout.unit])
+    deadline_s = time.monotonic() + LEAVE_TIMEOUT_S
+    for member in departure.removals:
+        say(f"Removing the {member.role} {member.name} from the cluster.")
+        while not _is_settled(member, facts := cluster.read()):
+            try:
+                cluster.remove(member)
+                break
+            except CallRefused as error:
+                if time.monotonic() > deadline_s:
+                    warn(f"cannot remove {member.name}: {error}")
+                    return decide(facts, with_data=True, may_remove=False)
+                time.sleep(_RETRY_INTERVAL_S)
+        if member.id == facts.own_id and facts.can_start:  # with --auto-rejoin, its next start would join again
+            execute(["systemctl", "stop", layout.unit])
+    return Departure()
+
+
+def _is_settled(member: Member, facts: Membership) -> bool:
+    """Return whether ``member`` has been removed, or has become the last one because the others have left."""
+    ids = [one.id for one in facts.members]
+    return ids == [member.id] or (bool(ids) and member.id not in ids)
