@@ -182,7 +182,7 @@ kubernetes: $(DEV)
 
 # The first run builds k3s, which takes half an hour. A missing requirement is a failure.
 k3s: $(DEV)
-	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s.py
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s*.py $(K3S)
 
 soak: $(DEV)
 	$(BIN)/python -m tests.kubernetes.soak $(SOAK)

@@ -19,9 +19,7 @@ allow_containers() {
         case $controllers in '' | name=*) continue ;; esac
         mount --mkdir -t cgroup -o "$controllers" cgroup "sys/fs/cgroup/$controllers"
     done <proc/self/cgroup
-    # These settings belong to the machine's own network namespace.
-    for protocol in ipv4 ipv6; do mount --bind "/proc/sys/net/$protocol" "proc/sys/net/$protocol"; done
-    # The kubelet would change these for the whole kernel. It finds files with its values instead.
+    # The kubelet would change these settings for the whole kernel. It finds files with its values instead.
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
         file=$(mktemp -p run)
@@ -49,6 +47,8 @@ mkdir -p proc sys dev run/systemd/system
 mount --bind run run # some sandbox options hide a /run that is no mount point
 mount -t proc proc proc
 mount --bind -o ro proc/sys proc/sys
+# These settings belong to the machine's own network namespace.
+for settings in /proc/sys/net/ipv[46]; do mount --bind "$settings" ".$settings"; done
 mount -t sysfs -o ro sysfs sys
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/{null,zero,full,random,urandom,tty} dev

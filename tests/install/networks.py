@@ -5,6 +5,12 @@ from __future__ import annotations
 from tests.install.roots import SystemdMachine
 
 GATEWAY = "10.0.0.250"  # nothing has this address
+DEVICES = "cni0 flannel.1 dqlite-vip"  # the services of a machine create them
+
+
+def address_of(machine: SystemdMachine) -> str:
+    """Return the IPv4 address of a running machine."""
+    return machine.check_output("ip -4 -brief address show eth0").split()[2].partition("/")[0]
 
 
 def cut_power(machine: SystemdMachine) -> None:
@@ -14,7 +20,7 @@ def cut_power(machine: SystemdMachine) -> None:
     """
     machine.configure_network("ip link set eth0 down && ip address flush dev eth0")
     machine.power_off()
-    machine.configure_network("for name in cni0 flannel.1; do [ ! -e /sys/class/net/$name ] || ip link del $name; done")
+    machine.configure_network(f"for name in {DEVICES}; do [ ! -e /sys/class/net/$name ] || ip link del $name; done")
 
 
 def connect(machine: SystemdMachine, address: str) -> None:

@@ -9,10 +9,6 @@ from __future__ import annotations
 import copy
 import json
 import os
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
@@ -21,24 +17,18 @@ import pytest
 from dqlite_py.version import PRODUCT_VERSION
 from harness import released
 from harness.processes import eventually
-from tests.docs.pages import DOCS, code_blocks
+from tests.install.k3s_cluster import CONFIGMAPS, DROP_IN, TIMEOUT_S, Cluster, install_package, set_up, uninterrupted
 from tests.install.k3s_objects import (
     KINDS,
-    NAMESPACE,
-    Ledger,
-    Writer,
     list_objects,
     wait_for_writes,
-    watch_differences,
     writing,
 )
-from tests.install.k3s_page import HEALTH, PAGE, find_leader, members, type_block
+from tests.install.k3s_page import HEALTH, find_leader
 from tests.install.k3s_servers import (
-    CONFIG,
     INSTALLER,
     K3S_DATA,
     K3S_NODES,
-    SETTINGS,
     call,
     copy_k3s,
     install_k3s,
@@ -48,7 +38,7 @@ from tests.install.k3s_servers import (
     watch,
     without_download,
 )
-from tests.install.packages import PACKAGE_TOOLS, copy_package, deb_of_checkout, install_deb, package_of_checkout
+from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, package_of_checkout
 from tests.install.roots import SystemdMachine, booted
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
 from tests.install.test_recovery_pages import SNAPSHOT, follow
@@ -61,9 +51,6 @@ pytestmark = [
     pytest.mark.requires(*K3S_NODES, *PACKAGE_TOOLS),
 ]
 
-TIMEOUT_S = 300.0
-STRICT = "set -e\n"
-DROP_IN = "/etc/rancher/k3s/config.yaml.d/dqlite-py.yaml"
 # The settings that the previous release's guide had its readers write.
 BY_HAND = """\
 token: the-token-of-k3s
@@ -72,95 +59,6 @@ datastore-cafile: /etc/dqlite-py/ca.crt
 datastore-certfile: /etc/dqlite-py/client.crt
 datastore-keyfile: /etc/dqlite-py/client.key
 """
-CONFIGMAPS = f"{NAMESPACE}/configmaps"
-
-
-@dataclass
-class Cluster:
-    """Three machines with k3s, and the objects that they must have."""
-
-    machines: list[SystemdMachine]
-    k3s: Path
-    package: Path
-    ledger: Ledger = field(default_factory=Ledger)
-    ledger_at_snapshot: Ledger | None = None
-
-    def type_section(self, heading: str, only_on: Sequence[SystemdMachine] = ()) -> str:
-        """Run a section of the guide, optionally on other machines, and return the last output."""
-        output = ""
-        for block in code_blocks(PAGE, heading):
-            if "k3s" in block.words:
-                words = (",".join(machine.name for machine in only_on),) if only_on else block.words
-                output = type_block(replace(block, words=words), self.machines, STRICT)
-        return output
-
-    def prepare(self, machines: Sequence[SystemdMachine]) -> None:
-        """Give new machines the package, k3s's files and the operator's settings for k3s."""
-        for machine in machines:
-            install_deb(machine, self.package)
-            copy_k3s(machine, self.k3s)
-        self.type_section("Configure k3s", machines)
-
-    def verify(self) -> None:
-        """Assert that all servers have exactly the expected objects, and accept new ones."""
-        assert_cluster_recovered(self.machines)
-        for machine in self.machines:
-            wait_for_k3s(machine)
-        self.ledger.verify(self.machines)
-        for machine in self.machines:
-            for kind in KINDS:
-                self.ledger.create(machine, kind)
-        self.ledger.verify(self.machines)
-        nodes = self.type_section("3. Verify the cluster").rpartition("NAME")[2].splitlines()[1:]
-        assert [line.split()[0] for line in nodes] == ["n1", "n2", "n3"]
-
-    def versions(self) -> set[str]:
-        return {row["dqlite_py_version"] for row in members(self.machines[0]).values()}
-
-
-def set_up(cluster: Cluster) -> None:
-    """Run one command on each machine. The first one prints the others."""
-    cluster.prepare(cluster.machines)
-    first, *others = cluster.machines
-    printed = cluster.type_section("1. Create the cluster").splitlines()[-1].strip()
-    (documented,) = code_blocks(PAGE, "2. Join the other machines")
-    token = first.check_output("cat /etc/dqlite-py/token").strip()
-    assert printed == without_download(documented.text.strip()).replace("TOKEN", token)
-    for machine in others:
-        machine.check_output(printed)
-    for machine in cluster.machines:
-        assert machine.check_output(f"cat {CONFIG}") == f"{SETTINGS}secrets-encryption: true\n"
-        assert machine.check_output(f"stat -c %a {DROP_IN}") == "600\n"
-        assert "10.0.0." not in machine.check_output(f"cat {DROP_IN}")
-        assert "--snapshot-schedule=@daily" in machine.check_output("systemctl cat dqlite-py")
-
-
-@contextmanager
-def uninterrupted(cluster: Cluster) -> Iterator[list[Writer]]:
-    """Write and watch through all servers; no k3s may restart, and no watch may miss an event."""
-    first = cluster.machines[0]
-    invocations = [*map(invocation_id, cluster.machines)]
-    begin = call(first, "GET", CONFIGMAPS)["metadata"]["resourceVersion"]
-    with ExitStack() as stack:
-        watches = [stack.enter_context(watch(machine, CONFIGMAPS, begin)) for machine in cluster.machines]
-        with writing(cluster.ledger, cluster.machines) as writers:
-            yield writers
-        items = call(first, "GET", CONFIGMAPS)["items"]
-        created = [item for item in items if int(item["metadata"]["resourceVersion"]) > int(begin)]
-        for stream in watches:
-            eventually(lambda stream=stream: len(stream.events()) >= len(created), "a watch catches up", TIMEOUT_S)
-            assert watch_differences(stream.events(), created) == []
-    assert [*map(invocation_id, cluster.machines)] == invocations
-
-
-def install_package(cluster: Cluster, package: Path) -> None:
-    """Upgrade all machines to a package as the manual does, while k3s serves."""
-    (block,) = (block for block in code_blocks(DOCS / "upgrading.md") if "k3s" in block.words)
-    for machine in cluster.machines:
-        machine.check_output("rm -f /var/tmp/*.deb")
-        copy_package(machine, package)
-    with uninterrupted(cluster):
-        type_block(block, cluster.machines, f"{STRICT}cd /var/tmp\n")
 
 
 def upgrade(cluster: Cluster) -> None:
@@ -298,13 +196,7 @@ def test_k3s_keeps_its_objects_through_upgrade_and_recovery(tmp_path: Path, may_
     with booted(3, tmp_path) as machines:
         print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
         cluster = Cluster(machines, k3s, deb_of_checkout())
-        set_up(cluster)
-        cluster.verify()
-        for step in steps:
-            print(f"{time.strftime('%H:%M:%S')} {step.__name__}", flush=True)
-            step(cluster)
-            cluster.verify()
-            print(f"  all servers have the {len(cluster.ledger.acknowledged)} acknowledged objects", flush=True)
+        cluster.run(set_up, *steps)
 
 
 def assert_written_to_the_datastore(cluster: Cluster, machine: SystemdMachine) -> None:
