@@ -109,6 +109,7 @@ class AdminHandlers:
                 )
                 for one in replica.stats.catch_up_delays()
             ],
+            advice_after_move=replica.advice_after_move(),
             refused_joins=self.list_refused_joins(),
             auth_enabled=self.is_auth_enabled(),
             data_age_s=self.measure_data_age_s(),

@@ -75,7 +75,7 @@ def _machine(options: argparse.Namespace) -> MachineInfo:
     return MachineInfo(
         tuple(options.hosts),
         role,
-        tuple(_urls(options.server) or others),
+        (*_urls(options.server), *others),
         next(iter(_urls(options.peer_url)), ""),
         options.witness,
         os.path.exists(os.path.join(options.data_dir, IDENTITY_FILE)),

@@ -39,7 +39,18 @@ def common_names(path: str) -> list[str]:
 
 def is_managed(ca_path: str) -> bool:
     """Return whether a file is readable and holds only CAs that this program created."""
-    names = common_names(ca_path)
+    return _are_managed(common_names(ca_path))
+
+
+def is_managed_bundle(bundle: bytes) -> bool:
+    """Return whether PEM text holds only CAs that this program created."""
+    try:
+        return _are_managed([der.read_certificate(block.der).name for block in pem.parse_blocks(bundle)])
+    except ValueError:
+        return False
+
+
+def _are_managed(names: list[str]) -> bool:
     return 0 < len(names) <= len(CA_KEY_FILES) and all(map(is_managed_ca_name, names))
 
 

@@ -6,6 +6,7 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from stat import S_IMODE
 
@@ -199,6 +200,17 @@ class CertificateDirectory:
                 return tuple(str(host.value) for host in extension.value)
         return ()
 
+    def with_host(self, certificate: bytes, host: str) -> bytes:
+        """Return a copy of a PEM certificate that is also valid for ``host``.
+
+        Raises StartRefused unless the key of its CA is here.
+        """
+        original = x509.load_pem_x509_certificate(certificate)
+        for ca in self.trusted_cas():
+            if is_signed_by(original, ca):
+                return to_pem(self.load_ca(ca).add_host(original, host))
+        raise StartRefused(reason=f"the certificate was not signed by {self.path(CA_FILE)}")
+
     def renew_outdated_key_pairs(
         self, profiles: Mapping[str, CertificateProfile], ca: x509.Certificate, sign: CertificateSigner
     ) -> list[str]:
@@ -207,12 +219,18 @@ class CertificateDirectory:
         A pair is outdated if ``ca`` did not sign its certificate, if the certificate lacks a
         required host, or if it expires within a year. Every new certificate has a new key.
         """
-        renewed = [name for name in profiles if not self._is_current(name, profiles[name], ca)]
+        renewed = self.outdated_key_pairs(profiles, ca)
         for name in renewed:
             key = signing.new_key()
-            certificate = sign(profiles[name], key.public_key())
+            previous = self.certificate(f"{name}.crt")
+            profile = replace(profiles[name], min_end=previous.not_valid_after_utc) if previous else profiles[name]
+            certificate = sign(profile, key.public_key())
             self._write({f"{name}.key": key_pem(key), f"{name}.crt": to_pem(certificate)})
         return [name for name in KEY_PAIR_NAMES if name in renewed]
+
+    def outdated_key_pairs(self, profiles: Mapping[str, CertificateProfile], ca: x509.Certificate) -> list[str]:
+        """Return the names of the key pairs that ``renew_outdated_key_pairs`` would replace."""
+        return [name for name in profiles if not self._is_current(name, profiles[name], ca)]
 
     def _is_current(self, name: str, profile: CertificateProfile, ca: x509.Certificate) -> bool:
         certificate, key = self.certificate(f"{name}.crt"), self._key(f"{name}.key")

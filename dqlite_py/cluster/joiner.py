@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py.cluster import enrollment, join_protocol
-from dqlite_py.cluster.ca_names import is_witness_certificate
+from dqlite_py.cluster.ca_names import is_managed_bundle, is_witness_certificate
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
@@ -310,7 +310,8 @@ class ServerTrust:
     def ssl_context(self) -> ssl.SSLContext:
         """Return a TLS client context with these certificates, which negotiates only HTTP/2."""
         context = authority.client_context_for_bundle(self.ca_bundle.decode("ascii"), self.client_files)
-        context.set_alpn_protocols(["h2"])
+        # The installer's CA certifies only this cluster's members as servers, under whichever name they are reached.
+        context.check_hostname = not is_managed_bundle(self.ca_bundle)
         return context
 
 
@@ -329,9 +330,8 @@ async def establish_trust(endpoint: Endpoint, token: ClusterToken, own: TlsFiles
 
 def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> ServerTrust:
     try:
-        authorities = _trusted_cas(endpoint, token, own)
-        context = authority.client_context_for_bundle(authorities.decode("ascii"), own)
-        with authority.connect_tls(endpoint.host, endpoint.port, context) as server:
+        trust = ServerTrust(_trusted_cas(endpoint, token, own), TlsFiles(own.certificate, own.key))
+        with authority.connect_tls(endpoint.host, endpoint.port, trust.ssl_context()) as server:
             refusal = authority.probe_client_cert_over_http2(server, endpoint.host)
     except UntrustedServer as error:
         remedy = "" if token.ca_sha256 else NO_CA_PIN_HINT
@@ -342,7 +342,7 @@ def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> Server
         raise StartRefused(reason=f"the CA bundle for {endpoint} does not contain valid PEM certificates") from error
     if refusal:
         raise StartRefused(reason=_rejected_certificate_message(endpoint, own, refusal))
-    return ServerTrust(authorities, TlsFiles(own.certificate, own.key))
+    return trust
 
 
 def _rejected_certificate_message(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:

@@ -123,7 +123,14 @@ class CertificateProvisioner:
         directory = self._directory
         ca = directory.current_issuer()
         if self._machine.is_witness and directory.ca_key(ca) is None:
-            directory.renew_outdated_key_pairs(self._profiles, ca, partial(self._sign_remotely, ca))
+            sign = partial(self._sign_remotely, ca)
+            try:
+                directory.renew_outdated_key_pairs(self._profiles, ca, sign)
+            except EnrollmentFailed:
+                # A member that has moved may find no server, and its certificates work without its new address.
+                without_hosts = machine_certificate_profiles((), witness=True)
+                if not self._machine.has_data or directory.outdated_key_pairs(without_hosts, ca):
+                    raise
         else:
             directory.renew_outdated_key_pairs(self._profiles, ca, directory.load_ca(ca).sign)
 

@@ -16,12 +16,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, PEER_PAIR, RANDOM_CA_PREFIX, USER_ORG_UNIT, WITNESS_ORG_UNIT
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.system.tls.self_signed import subject_alt_names
+from dqlite_py.system.tls.self_signed import CLOCK_UNSET_BEFORE, subject_alt_names
 
 CA_KEY_LABEL = b"dqlite-py authority key 1"
 P256_GROUP_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 # Certificates begin at a fixed date, so that a machine whose clock is behind accepts them.
-VALIDITY_START = datetime(2025, 1, 1, tzinfo=UTC)
+VALIDITY_START = datetime(1970, 1, 1, tzinfo=UTC)
+DERIVED_CA_START = datetime(2025, 1, 1, tzinfo=UTC)
 DERIVED_CA_END = datetime(2065, 1, 1, tzinfo=UTC)
 CA_LIFETIME = timedelta(days=30 * 365)
 MACHINE_CERTIFICATE_LIFETIME = timedelta(days=3650)
@@ -40,6 +41,7 @@ class CertificateProfile:
     allows_server_auth: bool = False  # valid for TLS servers as well as clients
     org_unit: str = ""
     lifetime: timedelta | None = None  # None: MACHINE_CERTIFICATE_LIFETIME, from VALIDITY_START
+    min_end: datetime = VALIDITY_START  # keeps a clock that is behind from shortening a replaced certificate
 
 
 def witness_profile(hosts: Sequence[str]) -> CertificateProfile:
@@ -67,9 +69,9 @@ class CertificateAuthority:
 
     def sign(self, profile: CertificateProfile, key: ec.EllipticCurvePublicKey) -> x509.Certificate:
         """Return a certificate for ``key``; raise StartRefused for an invalid host name."""
-        now = max(datetime.now(UTC), VALIDITY_START)  # the clock may not be set yet
+        now = max(datetime.now(UTC), CLOCK_UNSET_BEFORE)  # the clock may not be set yet
         begin = VALIDITY_START if profile.lifetime is None else now - CLOCK_SKEW
-        end = now + (profile.lifetime or MACHINE_CERTIFICATE_LIFETIME)
+        end = max(now + (profile.lifetime or MACHINE_CERTIFICATE_LIFETIME), profile.min_end)
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if profile.allows_server_auth:
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
@@ -89,6 +91,24 @@ class CertificateAuthority:
             builder = builder.add_extension(names, critical=False)
         return builder.sign(self.key, hashes.SHA256())
 
+    def add_host(self, original: x509.Certificate, host: str) -> x509.Certificate:
+        """Return a copy of a certificate of this CA with one more host.
+
+        The copy keeps the dates, so the clock does not matter. It keeps the serial number, so that
+        revoking the original revokes it too.
+        """
+        builder = x509.CertificateBuilder(
+            original.issuer, original.subject, original.public_key(), original.serial_number
+        ).not_valid_before(original.not_valid_before_utc)
+        names = subject_alt_names([host])
+        for extension in original.extensions:
+            if isinstance(extension.value, x509.SubjectAlternativeName):
+                names = list(dict.fromkeys([*extension.value, *names]))
+            else:
+                builder = builder.add_extension(extension.value, extension.critical)
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        return builder.not_valid_after(original.not_valid_after_utc).sign(self.key, hashes.SHA256())
+
 
 def new_key() -> ec.EllipticCurvePrivateKey:
     """Return a random P-256 key."""
@@ -97,8 +117,8 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 
 def random_ca() -> CertificateAuthority:
     """Return a new CA. Its name is unique, so that no client confuses two CAs of one bundle."""
-    end = max(datetime.now(UTC), VALIDITY_START) + CA_LIFETIME
-    return _self_signed(RANDOM_CA_PREFIX + secrets.token_hex(6), new_key(), end)
+    end = max(datetime.now(UTC), CLOCK_UNSET_BEFORE) + CA_LIFETIME
+    return _self_signed(RANDOM_CA_PREFIX + secrets.token_hex(6), new_key(), VALIDITY_START, end)
 
 
 def derived_ca(token: ClusterToken) -> CertificateAuthority:
@@ -109,7 +129,7 @@ def derived_ca(token: ClusterToken) -> CertificateAuthority:
     # Using twice as many bits as needed makes the modulo bias negligible.
     number = int.from_bytes(hmac.digest(token.key, CA_KEY_LABEL, "sha512"), "big")
     key = ec.derive_private_key(number % (P256_GROUP_ORDER - 1) + 1, ec.SECP256R1())
-    return _self_signed(DERIVED_CA_NAME, key, DERIVED_CA_END)
+    return _self_signed(DERIVED_CA_NAME, key, DERIVED_CA_START, DERIVED_CA_END)
 
 
 def is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
@@ -126,11 +146,13 @@ def to_pem(*certificates: x509.Certificate) -> bytes:
     return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
 
 
-def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime) -> CertificateAuthority:
+def _self_signed(
+    common_name: str, key: ec.EllipticCurvePrivateKey, begin: datetime, end: datetime
+) -> CertificateAuthority:
     name = _name(common_name)
     builder = (
         _builder(name, name, key.public_key())
-        .not_valid_before(VALIDITY_START)
+        .not_valid_before(begin)
         .not_valid_after(end)
         .serial_number(1)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

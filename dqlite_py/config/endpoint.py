@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from dqlite_py.errors import InvalidSetting
@@ -77,6 +78,14 @@ class Endpoint:
     def is_wildcard(self) -> bool:
         """Whether the host means all interfaces, so that other machines cannot dial it."""
         return not self.is_unix and self.host in WILDCARD_HOSTS
+
+    @property
+    def ip(self) -> str:
+        """The host in its normal form if it is an IP address, and otherwise ""."""
+        try:
+            return str(ip_address(self.host))
+        except ValueError:
+            return ""
 
     @property
     def address(self) -> str:

@@ -84,9 +84,29 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     must_listen = sources.find("listen-metrics-urls") is not None
     link = os.path.abspath(given_dir) if os.path.islink(given_dir.rstrip("/")) else ""
     member = replace(config.member, data_dir=data_dir, data_dir_link=link, metrics_port_required=must_listen)
+    member = _with_effective_following(member, sources)
     raft = replace(config.raft, adapts_to_rtt=sources.find("election-timeout") is None)
     logins = replace(config.authentication, root_password=_root_password(values))
     return replace(config, member=member, raft=raft, authentication=logins, notices=tuple(sources.notices))
+
+
+def _with_effective_following(member: MemberConfig, sources: SettingSources) -> MemberConfig:
+    """Turn ``--follow-address`` off, with a notice, if the member cannot move."""
+    address = member.installed_address
+    listened = {Endpoint.parse("", url).ip for url in (*member.listen_peer_urls, *member.listen_client_urls)}
+    names = ["follow-address"]
+    if not member.follows_address:
+        names, reason = ["address-interface", "exclude-addresses"], "it applies only with --follow-address"
+    elif not hasattr(socket, "AF_NETLINK"):
+        reason = "it needs Linux"
+    elif not address:
+        reason = "--initial-advertise-peer-urls has no routable IP address"
+    elif address in listened:
+        reason = f"the server listens on {address}; use 0.0.0.0 in the listen URLs"
+    else:
+        return member
+    sources.notices += [IneffectiveSettingNotice(one.source, reason) for one in map(sources.find, names) if one]
+    return replace(member, follows_address=False)
 
 
 def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[IneffectiveSettingNotice]:
@@ -153,7 +173,8 @@ def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool)
         return {}
     urls = values["initial-advertise-peer-urls"] or listed[values["name"]]
     own = {"initial-advertise-peer-urls": urls}
-    return own if listens else own | {"listen-peer-urls": tuple(map(_listen_url_for, urls))}
+    listened = (_listen_url_for(url, may_move=values["follow-address"]) for url in urls)
+    return own if listens else own | {"listen-peer-urls": tuple(listened)}
 
 
 def _peer_urls_for_joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
@@ -217,15 +238,16 @@ def local_address_towards(urls: Sequence[str]) -> str:
     return ""
 
 
-def _listen_url_for(url: str) -> str:
+def _listen_url_for(url: str, *, may_move: bool) -> str:
     """Return the URL to listen on for the advertised peer URL ``url``.
 
     A host name other than localhost is replaced by 0.0.0.0. On the machine itself, the name may
-    resolve to a loopback address such as 127.0.1.1, which peers cannot reach.
+    resolve to a loopback address such as 127.0.1.1, which peers cannot reach. With ``may_move``, an
+    IP address is replaced too.
     """
     endpoint = Endpoint.parse("initial-cluster", url)
     is_address = ":" in endpoint.host or endpoint.host.replace(".", "").isdecimal()
-    if is_address or endpoint.host in LOOPBACK_HOSTS:
+    if (is_address and not may_move) or endpoint.is_loopback:
         return url
     return str(replace(endpoint, host="0.0.0.0"))  # noqa: S104 - peers have to prove themselves
 

@@ -109,6 +109,12 @@ class MemberConfig:
     metrics_port_required: bool = True  # false for the default URL, whose port may be in use
 
     @property
+    def installed_address(self) -> str:
+        """The IP address that ``--follow-address`` replaces: the first routable one in the peer URLs, or ""."""
+        endpoints = (Endpoint.parse("", url) for url in self.advertise_peer_urls)
+        return next((one.ip for one in endpoints if one.ip and not (one.is_loopback or one.is_wildcard)), "")
+
+    @property
     def serves_only_local_clients(self) -> bool:
         """Whether this member advertises a remote address to peers, but not to clients.
 

@@ -69,6 +69,8 @@ class PeerIdentity:
     former_cluster_ids: frozenset[int] = frozenset()
     """The clusters from which a reset created this one. Their members get removal notices."""
     leader_priority: int | None = None  # None for a witness
+    lookup_urls: tuple[str, ...] = ()
+    """URLs that outlast a change of address, at which other members can ask for the current ``peer_urls``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,7 @@ class PeerInfo:
     sqlite_version: str = ""
     sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
     leader_priority: int | None = None  # None for a witness
+    lookup_urls: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,7 @@ NONCE_BYTES = 32
 INCARNATION_BYTES = 16
 FIRST_HANDSHAKE_VERSION = 2  # that of the first release
 NON_MEMBER_ID = 0
+LOOKUP_ATTEMPT = 0  # the attempt number of a handshake that only exchanges URLs
 
 REJECTION_LINGER_S = 1.0
 """How long the rejecting side waits for the other side to close the connection."""
@@ -268,6 +269,7 @@ class Handshaker:
         own = self.identity
         versions = {"product": own.product_version, "sqlite": own.sqlite_version}
         fields = {**versions, "peer_urls": urls, "priority": own.leader_priority}
+        fields |= {"lookup_urls": list(own.lookup_urls)} if own.lookup_urls else {}
         return fields | ({"sql_extensions": dict(own.sql_extensions)} if own.sql_extensions else {})
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
@@ -374,7 +376,9 @@ def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
             sql_extensions = _extensions([extensions.get("sql_extensions")])
             versions = {str(name): str(reported) for name, reported in sql_extensions.items()}
             priority = value if isinstance(value := extensions.get("priority"), int) else None
-            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")), versions, priority)
+            sqlite, lookups = str(extensions.get("sqlite", "")), extensions.get("lookup_urls")
+            lookup_urls = tuple(filter(_is_dialable, lookups)) if isinstance(lookups, list) else ()
+            return PeerInfo(version, product, dialled, sqlite, versions, priority, lookup_urls)
         case _:
             return PeerInfo(version)
 

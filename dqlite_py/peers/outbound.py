@@ -230,6 +230,12 @@ class OutboundPeer:
         """
         self._fallback_addresses = tuple(addresses)
 
+    def reconnect(self) -> None:
+        """Close the established connection, if any, and dial again."""
+        if self._stream is not None:
+            self._stream.close()
+        self.skip_backoff()
+
     def skip_backoff(self) -> None:
         """Redial now instead of waiting for the backoff, because the peer is probably up."""
         self._skip_backoff.set()
@@ -338,7 +344,8 @@ class OutboundPeer:
         self._attempt += 1
         if not self._addresses:
             raise ConnectionError("the member has no peer URL")
-        self._address = self._addresses[self._next_address_index % len(self._addresses)]
+        self._next_address_index %= len(self._addresses)  # so that an address that is appended comes next
+        self._address = self._addresses[self._next_address_index]
         self._next_address_index += 1
         stream = await self._open_stream()
         try:

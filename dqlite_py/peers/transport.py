@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
-from dqlite_py.errors import PeerUnreachable, RequestTimeout
+from dqlite_py.errors import DqliteError, PeerUnreachable, RequestTimeout
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import (
     PeerHandler,
@@ -18,7 +20,7 @@ from dqlite_py.peers.contract import (
 )
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import SendBatcher
-from dqlite_py.peers.handshake import INCARNATION_BYTES, Handshaker
+from dqlite_py.peers.handshake import INCARNATION_BYTES, LOOKUP_ATTEMPT, ConnectionEpoch, Handshaker
 from dqlite_py.peers.inbound import InboundRegistry
 from dqlite_py.peers.outbound import OutboundPeer, peer_url_to_address
 from dqlite_py.peers.wall_clock import PeerClockEstimate
@@ -69,6 +71,7 @@ class PeerTransport:
         self._inbound = InboundRegistry(self._env, self._on_admitted)
         self._peers: dict[int, OutboundPeer] = {}
         self._peer_infos: dict[int, PeerInfo] = {}
+        self.handshake_completed = asyncio.Event()  # set when ``peer_infos`` may have changed
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
 
@@ -136,6 +139,40 @@ class PeerTransport:
             peer_info = self._peer_infos.get(member_id)
             own = () if peer_info is None else peer_info.peer_urls
             peer.set_fallback_addresses(map(peer_url_to_address, (*own, *urls)))
+
+    def advertise(self, peer_urls: tuple[str, ...], lookup_urls: tuple[str, ...]) -> bool:
+        """Replace this member's URLs, and return whether they have changed.
+
+        After a change, the transport reconnects to all peers, because only a handshake carries the URLs.
+        """
+        identity = replace(self._identity, peer_urls=peer_urls, lookup_urls=lookup_urls)
+        if identity == self._identity:
+            return False
+        self._identity = self._env.handshaker.identity = identity
+        for peer in self._peers.values():
+            peer.reconnect()
+        return True
+
+    def advertised_urls(self, member_id: int) -> tuple[str, ...]:
+        """Return the peer URLs that this member or a connected peer advertises; empty for any other member."""
+        if member_id == self._identity.member_id:
+            return self._identity.peer_urls
+        return self._peer_infos[member_id].peer_urls if member_id in self.connected_peers() else ()
+
+    async def look_up(self, member_id: int, lookup_urls: Sequence[str]) -> None:
+        """Exchange peer URLs with a member at the first of ``lookup_urls`` where it proves its identity, if any.
+
+        Both sides then dial the URLs that they have learned. The connection carries nothing but the
+        handshake, because a lookup URL may lead through another network than the operator chose.
+        """
+        env, epoch = self._env, ConnectionEpoch(self._incarnation, LOOKUP_ATTEMPT)
+        for url in lookup_urls:
+            with suppress(OSError, ValueError, DqliteError):  # the member is already reported as unreachable
+                async with asyncio.timeout(env.limits.connect_timeout_s):
+                    with closing(await env.network.connect(peer_url_to_address(url))) as stream:
+                        result = await env.handshaker.initiate(stream, member_id, epoch)
+                self._on_admitted(member_id, result.peer_info)
+                return
 
     def accept_former_secret(self, former_secret: bytes) -> None:
         """Accept the previous cluster secret in addition to the current one.
@@ -260,6 +297,7 @@ class PeerTransport:
 
     def _on_handshake(self, member_id: int, peer_info: PeerInfo) -> None:
         self._peer_infos[member_id] = peer_info
+        self.handshake_completed.set()
         if (peer := self._peers.get(member_id)) is not None:
             peer.set_fallback_addresses(map(peer_url_to_address, peer_info.peer_urls))
 

@@ -46,7 +46,8 @@ from dqlite_py.replica.handoffs import FullDiskHandoff, StalledDiskHandoff
 from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL, PriorityHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
-from dqlite_py.replica.network.addresses import PeerAddressDiscovery, PeerUrlPublisher
+from dqlite_py.replica.network.addresses import PeerUrlPublisher
+from dqlite_py.replica.network.discovery import PeerAddressDiscovery
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -280,7 +281,8 @@ class ReplicaComponents:
     def _build_periodic_checks(self) -> None:
         env, raft, membership = self.env, self.raft, self.membership
         self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
-        self.address_lookup = PeerAddressDiscovery(self.transport, self.router)
+        self.unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
+        self.address_lookup = PeerAddressDiscovery(env, self.transport, self.router)
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
         self._full_disk_handoff = FullDiskHandoff(

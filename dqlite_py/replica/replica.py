@@ -71,6 +71,7 @@ class Replica:
         self.serve_peer_probes = components.transport.set_probe_handler
         self.too_old_members = components.transport.too_old_peers
         self.why_not_ready = components.peer_view.why_not_ready
+        self.advice_after_move = components.unreachable_peers.advice_after_move
         self.abort = components.tasks.abort
         self.differing_replicas: set[int] = set()  # maintained by the corruption check
         self._applied = components.applied

@@ -52,7 +52,8 @@ from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex
-from dqlite_py.replica.network.addresses import PeerAddressDiscovery, PeerUrlPublisher
+from dqlite_py.replica.network.addresses import PeerUrlPublisher
+from dqlite_py.replica.network.discovery import PeerAddressDiscovery
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -330,7 +331,8 @@ class Witness:
         self.calls.register(SPACE_REPORT_CALL, self._serve_space)
         self.peer_view = PeerView(env, raft, self.transport, self._unreachable_peers, identity.versions)
         self.peer_url_publisher = PeerUrlPublisher(env, settings.peer_urls, self.peer_view, self.calls)
-        self._address_lookup = PeerAddressDiscovery(self.transport, self.calls)
+        self._unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
+        self._address_lookup = PeerAddressDiscovery(env, self.transport, self.calls)
         self.driver.set_components(self.transport, self, self, self, self, self)
         self._peer_events.set_components(self.transport, self.calls, self, self.removed.set)
         self._peer_events.members_changed()

@@ -23,9 +23,11 @@ from dqlite_py.errors import DqliteError, Fatal, StartRefused
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
+from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Disk
+from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.extension_files import load_extensions
 from dqlite_py.server.final_backup import FinalBackup
 from dqlite_py.server.log_mtime import preserve_log_mtime
@@ -50,7 +52,6 @@ ARCHIVE_FLUSH_DEADLINE_S = 3.5  # from the start of a shutdown until the last ch
 STOP_TIMEOUT_S = 4.0  # a shutdown may take 5 s in total
 THREAD_JOIN_TIMEOUT_S = 2.0
 PUBLISH_RETRY_S = 0.1
-ADDRESS_PUBLISH_RETRY_S = 5.0
 NOT_READY_LOG_INTERVAL_S = 3.0  # shorter waits are normal during a start or an election
 MEMBER_REMOVED_MESSAGE = "the member has been permanently removed from the cluster"
 FIRST_BACKUP_WAIT = "waiting for the first snapshot of this cluster, without which no write could be restored"
@@ -134,8 +135,10 @@ async def _build_and_run(
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         recorder = FormerClusterRecorder(config, disk, replica)
         parts.peer_events.on_members_changed = recorder.members_changed.set
+        follower = AddressFollower(config.member, disk, membership.tls, network, replica.peer_url_publisher)
+        await follower.start()
         server = Server(
-            config, membership, replica, services, ports, host, recorder, parts.storage.resume_preallocation
+            config, membership, replica, services, ports, host, recorder, follower, parts.storage.resume_preallocation
         )
         return await server.run(stop)
     except MemberRemoved:
@@ -226,6 +229,7 @@ class Server:
     ports: ServerPorts
     host: HostProgram
     recorder: FormerClusterRecorder
+    follower: AddressFollower
     on_started: Callable[[], None]  # called once a leader has accepted this member, and it has caught up
 
     async def run(self, stop: asyncio.Event) -> int:
@@ -239,6 +243,7 @@ class Server:
                     *(tasks.create_task(run()) for run in self.services.background_tasks),
                     tasks.create_task(self.ports.run_sampler()),
                     tasks.create_task(self.recorder.run()),
+                    tasks.create_task(self.follower.run()),
                 ]
                 self._watch_task = tasks.create_task(self.services.watch_hub.run())
                 main = tasks.create_task(self._serve(stop, listening, tasks))
@@ -344,7 +349,7 @@ class Server:
         if self.config.join.replica and not self.replica.is_learner:
             remedy = "to make it a read replica, remove the member and join it again with an empty data directory"
             log.warning("flag ignored", extra={"flag": "--replica", "reason": "this member votes", "remedy": remedy})
-        await self._publish_addresses()
+        await self.replica.peer_url_publisher.run(self._publish_name_and_client_urls)
 
     def _report_ready(self) -> None:
         self._not_ready_logger.cancel()
@@ -365,16 +370,9 @@ class Server:
 
         Return whether that succeeded and the member is ready for clients.
         """
-        own, replica = self.config.member, self.replica
         try:
-            await replica.peer_url_publisher.publish()
-            await replica.read_barrier()
-            self.on_started()
-            record = next((m for m in replica.members() if m.id == replica.member_id), None)
-            if record is None:
-                return False
-            if (record.name, record.client_urls) != (own.name, own.advertise_client_urls):
-                await replica.update_member(replica.member_id, name=own.name, client_urls=own.advertise_client_urls)
+            await self.replica.peer_url_publisher.publish()
+            record = await self._publish_name_and_client_urls()
         except Fatal:
             raise
         except DqliteError as error:
@@ -382,23 +380,17 @@ class Server:
                 "cannot publish the member's name and URLs yet; retrying", extra={"reason": grpc_status_of(error)[1]}
             )
             return False
-        return not replica.is_learner or record.stays_learner
+        return record is not None and (not self.replica.is_learner or record.stays_learner)
 
-    async def _publish_addresses(self) -> None:
-        """Record this member's current peer URLs in the member list, retrying until that succeeds.
-
-        An attempt fails while the list still assigns one of these URLs to another member, for
-        example after two members have swapped addresses.
-        """
-        while True:
-            try:
-                if await self.replica.peer_url_publisher.publish():
-                    return
-            except Fatal:
-                raise
-            except DqliteError as error:
-                log.debug("cannot publish the peer URLs yet; retrying", extra={"reason": grpc_status_of(error)[1]})
-            await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
+    async def _publish_name_and_client_urls(self) -> Member | None:
+        """Update this member's record if it is outdated, and return it as it was; None if the member is not listed."""
+        replica, name, urls = self.replica, self.config.member.name, self.follower.client_urls
+        await replica.read_barrier()
+        self.on_started()
+        record = next((m for m in replica.members() if m.id == replica.member_id), None)
+        if record is not None and (record.name, record.client_urls) != (name, urls):
+            await replica.update_member(replica.member_id, name=name, client_urls=urls)
+        return record
 
     async def _log_while_not_ready(self) -> None:
         """Periodically check why this member is not ready yet, and log the reason whenever it

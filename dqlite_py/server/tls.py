@@ -6,11 +6,12 @@ import logging
 import os
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dqlite_py.cluster.ca_names import USER_ORG_UNIT, WITNESS_ORG_UNIT
+from dqlite_py.cluster.address_certificates import AddressCertifier
+from dqlite_py.cluster.ca_names import USER_ORG_UNIT, WITNESS_ORG_UNIT, is_managed
 from dqlite_py.cluster.enrollment_service import EnrollmentService, RunningMemberInfo
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, JwtConfig, SecurityConfig, ServerConfig, TlsConfig
@@ -84,6 +85,20 @@ class ServerTls:
     renewal: expiry.CertificateRenewer  # watches and renews the files while the server runs
     jwt_keys: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
+    certifier: AddressCertifier = field(default_factory=AddressCertifier)
+
+    @property
+    def verifies_peer_hosts(self) -> bool:
+        """Whether a member's certificate must name the dialed host, as with the operator's own CA."""
+        return self.peer_tls is not None and self.peer_tls.client_context.check_hostname
+
+    def certify_address(self, address: str) -> None:
+        """Present certificates that are also valid for ``address``. With "", present the files as they are."""
+        if address != self.certifier.address:
+            self.certifier.address = address
+            for context in (self.client_context, self.peer_tls and self.peer_tls.server_context):
+                if isinstance(context, ReloadingTlsContext):
+                    context.reload()
 
     def serve_enrollment(self, token: ClusterToken, member_info: RunningMemberInfo | None = None) -> None:
         """Start serving enrollment requests, the first contact of a machine that wants to join.
@@ -116,13 +131,15 @@ def load_server_tls(
     sides = {"client": settings.client, "peer": settings.peer}
     pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
-    clients, authority, peers = None, None, None
+    clients, authority, peers, certifier = None, None, None, AddressCertifier()
     enrollment = EnrollmentService.create_if_ca_is_managed(*(tls_files.ca_bundle for tls_files in files.values()))
     if "client" in files:
-        clients = _client_port_context(settings.client, files["client"], policy, refusals["client"], enrollment)
+        clients = _client_port_context(
+            settings.client, files["client"], policy, refusals["client"], enrollment, certifier
+        )
         authority = ClientCaBundle(files["client"])
     if "peer" in files:
-        peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
+        peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment, certifier)
     store = partial(_store_authority, disk, datadir)
     watched = [one for port in files for one in _watched_files(port, sides[port], files[port])]
     renewal = expiry.CertificateRenewer(
@@ -140,7 +157,7 @@ def load_server_tls(
         )
     renewal.expiry_monitor.log_problems()
     signing = _load_signing_keys(config.authentication.jwt)
-    return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment)
+    return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment, certifier)
 
 
 def _periodic_work(
@@ -182,6 +199,7 @@ def _client_port_context(
     policy: TlsPolicy,
     refusals: HandshakeLimiter,
     enrollment: EnrollmentService | None,
+    certifier: AddressCertifier,
 ) -> ssl.SSLContext:
     return server_context(
         files,
@@ -190,6 +208,7 @@ def _client_port_context(
         alpn=CLIENT_ALPN,
         monitor=refusals,
         allowed=SubjectAllowlist(hosts=side.allowed_hosts, refused_unit=WITNESS_ORG_UNIT),
+        reissue=partial(certifier.reissue, files),
         responder=enrollment,
     )
 
@@ -200,6 +219,7 @@ def _peer_contexts(
     policy: TlsPolicy,
     refusals: HandshakeLimiter,
     enrollment: EnrollmentService | None,
+    certifier: AddressCertifier,
 ) -> NetworkTls:
     listening = server_context(
         files,
@@ -207,6 +227,7 @@ def _peer_contexts(
         verify_clients=side.verifies_clients,
         monitor=refusals,
         allowed=SubjectAllowlist(side.allowed_names, side.allowed_hosts, refused_unit=USER_ORG_UNIT),
+        reissue=partial(certifier.reissue, files),
         responder=enrollment,
     )
     dialling = client_context(
@@ -215,6 +236,8 @@ def _peer_contexts(
         # No CA can verify the certificates that members generate for themselves (etcd behaviour).
         verify_server=side.has_key_pair,
         allowed=SubjectAllowlist(side.allowed_names, side.allowed_hosts),
+        # The installer's CA certifies only members as servers, and the peer handshake verifies the member's id.
+        accepts_any_host=is_managed,
     )
     return NetworkTls(listening, dialling)
 

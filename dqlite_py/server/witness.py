@@ -18,13 +18,14 @@ from typing import Final
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
-from dqlite_py.errors import DqliteError, Fatal, StartRefused
+from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from dqlite_py.metrics.text_format import format_family_header, format_sample
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
+from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.datadir_kind import require_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
@@ -42,7 +43,6 @@ MAX_MESSAGE_BYTES: Final = 256 << 10
 MAX_MESSAGES_IN_FLIGHT: Final = 8
 PREALLOCATION_STEP_BYTES: Final = 64 << 10  # zeroed at a time in the next log segment
 PING_PEER_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.admission``
-ADDRESS_PUBLISH_RETRY_S: Final = 5.0
 THREAD_JOIN_TIMEOUT_S: Final = 2.0
 
 
@@ -63,7 +63,9 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
         outside = WitnessSeams(SystemClock(), workers, disk, network, SystemRandom())
         witness = await _open(config, datadir, outside, security)
         try:
-            return await _serve(config, security, witness, stop, ready)
+            follower = AddressFollower(config.member, disk, security, network, witness.peer_url_publisher)
+            await follower.start()
+            return await _serve(config, security, witness, follower, stop, ready)
         finally:
             await witness.close()
     finally:
@@ -117,7 +119,12 @@ async def _handle_ping(_payload: bytes) -> bytes:
 
 
 async def _serve(
-    config: ServerConfig, security: ServerTls, witness: Witness, stop: asyncio.Event, ready: Callable[[], None]
+    config: ServerConfig,
+    security: ServerTls,
+    witness: Witness,
+    follower: AddressFollower,
+    stop: asyncio.Event,
+    ready: Callable[[], None],
 ) -> int:
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -125,6 +132,7 @@ async def _serve(
             background = [
                 tasks.create_task(witness.run(listening.set)),
                 tasks.create_task(security.renewal.run()),
+                tasks.create_task(follower.run()),
                 tasks.create_task(_become_ready(witness, ready)),
                 tasks.create_task(WitnessHealthServer(witness).serve(config, security)),
             ]
@@ -149,20 +157,13 @@ async def _serve(
 
 async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
     """Signal readiness once this witness is a voter, then publish its peer URLs."""
+    await witness.peer_url_publisher.load()  # the advice in the log depends on it
     await witness.ready.wait()
     witness.storage.resume_preallocation()
     member, cluster = f"{witness.member_id:x}", f"{witness.cluster_id:x}"
     log.info("ready: this witness votes", extra={"member": member, "cluster": cluster})
     ready()
-    while True:
-        try:
-            if await witness.peer_url_publisher.publish():
-                return
-        except Fatal:
-            raise
-        except DqliteError as error:
-            log.debug("cannot publish the peer URLs yet; retrying", extra={"reason": str(error)})
-        await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
+    await witness.peer_url_publisher.run()
 
 
 # --- health and metrics pages ---------------------------------------------------------------------

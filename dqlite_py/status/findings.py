@@ -428,7 +428,11 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     lost = [one for one in now.reports if not one.status.leader and not one.is_leader]
     voters = [one for one in now.members if not one.isLearner]
     unreachable = [one for one in voters if now.why_unreachable(one)]
-    if lost and not known and all(one.status.isLearner for one in lost) and not unreachable:
+    if moved := next((one for one in lost if one.description.advice_after_move), None):
+        problem = f"member {_label(now, moved)} has a new address and cannot find a quorum, so it has no leader"
+        severity = _severity_of_losing(now, [moved.member_id]) if known else Severity.OUTAGE
+        yield Finding(problem, printable(moved.description.advice_after_move), severity, is_transient=True)
+    elif lost and not known and all(one.status.isLearner for one in lost) and not unreachable:
         # A learner's view says nothing about the voters, which this command has not asked.
         problem = f"{_joined(_label(now, one) for one in lost)} cannot reach a leader"
         remedy = "run `dqlite-py status --cluster` to see whether the cluster has one"

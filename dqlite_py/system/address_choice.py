@@ -10,9 +10,9 @@ from typing import Final
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.interfaces import Address, Interface, Network
 
-# The interfaces of container networks and placeholders. Other machines cannot reach their addresses.
+# The interfaces of container networks, placeholders and the virtual IP. Their addresses do not identify a machine.
 _INTERNAL_NAME: Final = re.compile(
-    r"lo|br-[0-9a-f]{12}|veth[0-9a-f]{7,}|tunl0|vxlan.*\.calico"
+    r"lo|dqlite-vip|br-[0-9a-f]{12}|veth[0-9a-f]{7,}|tunl0|vxlan.*\.calico"
     r"|(dummy|cni|flannel|docker|podman|virbr|lxc|lxdbr|kube-|cali|cilium_|nodelocaldns).*"
 )
 _PLACEHOLDER_KINDS: Final = ("sit", "ipip", "ip6tnl", "gre", "gretap", "erspan", "ifb")  # drivers create such devices

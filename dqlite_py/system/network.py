@@ -209,6 +209,7 @@ class TcpNetwork:
     def __init__(self, tls: NetworkTls | None = None, *, reuse_port: bool = False) -> None:
         self._tls = tls
         self._reuse_port = reuse_port
+        self.link_interface = ""  # the interface on which IPv6 link-local addresses are dialed
 
     async def connect(self, address: str) -> TcpStream:
         """Open a stream to ``address``; raise ConnectionError or OSError on failure.
@@ -224,10 +225,11 @@ class TcpNetwork:
         if secure and self._tls is None:
             raise ConnectionError(f"{address} requires TLS, but this server has no peer certificate")
         context = self._tls.client_context if secure and self._tls is not None else None
+        needs_zone = self.link_interface and host.startswith("fe80:") and "%" not in host
         try:
             _, stream = await asyncio.get_running_loop().create_connection(
                 TcpStream,
-                host,
+                f"{host}%{self.link_interface}" if needs_zone else host,
                 port,
                 ssl=context,
                 server_hostname=None if context is None else host,

@@ -177,6 +177,7 @@ def membership(core: FakeCore, there: Catalog, reachable: Callable[[int], bool])
         is_serving=True,
         schedule_outputs=lambda: None,
         latest=SimpleNamespace(catalog=there),
+        advertised_urls=lambda _: (),
         connected_peers=lambda: {each.id for each in there.members if reachable(each.id)},
     )
     raw: Any = core

@@ -24,6 +24,7 @@ from dqlite_py.cluster.enrollment import STATUS_REQUEST, EnrollmentFailed, Enrol
 from dqlite_py.cluster.token_rotation import load_current_token, load_former_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError
+from dqlite_py.journal.datadir import IDENTITY_FILE
 from dqlite_py.system.disk import atomic_write
 
 log = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ DEAD_PEER_TIMEOUT_S: Final = 10
 
 
 class Members:
-    """The client URLs of the cluster, with the local member first.
+    """The client URLs of the cluster, with the local member first, and then the member that last responded.
 
     The list is cached in a file, because the local member may be down after a reboot. The next
     response of a member replaces it.
@@ -65,7 +66,8 @@ class Members:
             self._tokens = [token for token in stored if token]
         for url in self.urls:
             if (others := self._fetch(url)) is not None:
-                self._store(others)
+                # A stranger that has inherited the address of a stopped member also accepts connections.
+                self._store(sorted(others, key=lambda other: other != url))
                 return
         self._tokens = []
 
@@ -77,12 +79,21 @@ class Members:
                 if error.failure is EnrollmentFailureReason.WRONG_TOKEN:
                     continue
                 return None
+            if self._cluster_id() not in (0, status["cluster_id"]):  # two clusters can share a token
+                return None
             own_id = status["member_id"] if url == self._local_url else None
             # A learner, such as a read replica, accepts connections but refuses k3s's calls.
             others = [one for one in status["members"] if one["id"] != own_id and not one.get("is_learner")]
             urls = [one for member in others for one in member["client_urls"]]
             return [one for one in urls if one.startswith("https://")] if status["members"] else None
         return None
+
+    def _cluster_id(self) -> int:
+        """Return the id of the local member's cluster; 0 while it has no data."""
+        try:
+            return int(json.loads(Path(self._data_directory, IDENTITY_FILE).read_bytes())["cluster_id"], 16)
+        except (OSError, ValueError, LookupError, TypeError):
+            return 0
 
     def _store(self, others: list[str]) -> None:
         if others != self._others:

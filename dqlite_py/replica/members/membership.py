@@ -144,11 +144,21 @@ class MembershipChanger:
                 raise MemberNotFound
             changed = change(member)
             others = [m for m in self._catalog().members if m.id != member_id]
-            if {u for m in others for u in m.peer_urls} & set(changed.peer_urls):
+            added = set(changed.peer_urls) - set(member.peer_urls)
+            if any(url in added and not self._has_passed(url, m.id, member_id) for m in others for url in m.peer_urls):
                 raise PeerUrlExists
             return changed
 
         await self._change(ConfChangeKind.UPDATE_NODE, member_id, check, "")
+
+    def _has_passed(self, url: str, from_id: int, to_id: int) -> bool:
+        """Return whether two members agree that ``url`` now belongs to the second.
+
+        Members that have swapped addresses would otherwise wait for each other forever. The URL is
+        listed twice until the first member has published its own.
+        """
+        remaining = self._transport.advertised_urls(from_id)
+        return bool(remaining) and url not in remaining and url in self._transport.advertised_urls(to_id)
 
     async def _wait_for_catch_up(self, member_id: int) -> None:
         """Wait until a learner has all entries that the log holds now.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -45,6 +47,7 @@ class UnreachablePeers:
         self._env = env
         self._missing: dict[int, tuple[float, str]] = {}  # the start time and the latest reason
         self._logged: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
+        self.unpublished_urls: Callable[[], Sequence[str]] = tuple  # see ``PeerUrlPublisher``
 
     def set_components(self, transport: PeerTransport, raft: RawNode) -> None:
         """Set the components whose state determines the advice for the operator.
@@ -103,6 +106,8 @@ class UnreachablePeers:
         """
         if member_id in self._transport.too_old_peers():
             return UPGRADE_ADVICE
+        if advice := self.advice_after_move():
+            return advice
         if member_id in self._transport.listening_peers():
             return ADVICE_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
@@ -115,6 +120,27 @@ class UnreachablePeers:
         else:
             advice = f"if it is permanently lost, run `dqlite-py member remove {member_id:x}`"
         return f"start the member or restore the network connection to it; {advice}"
+
+    def advice_after_move(self) -> str:
+        """Return the command that reconnects this member, if it has moved and cannot find a quorum; otherwise "".
+
+        The others have probably moved too, and may be running. A reset would then create a second cluster.
+        """
+        own_urls, own_id = self.unpublished_urls(), self._raft.id
+        voters = [one for one in self._env.history.latest.catalog.members if not one.is_learner]
+        reached = self._transport.connected_peers() | {own_id}
+        missing = sorted((one for one in voters if one.id not in reached), key=lambda one: one.name)
+        if not own_urls or 2 * len(missing) < len(voters):
+            return ""
+        own = self._env.history.latest.catalog.member(own_id)
+        assert own is not None, "only a listed member has unpublished URLs"
+        entries = [f"{own.name}={url}" for url in own_urls]
+        entries += [f"{one.name}={_with_placeholder(url)}" for one in missing for url in one.peer_urls[:1]]
+        flag = shlex.quote(f"--initial-cluster={','.join(entries)}").replace("`", r"\x60")  # backticks mark commands
+        return (
+            f"start the other members. If they have new addresses too, run `dqlite-py service set {flag}` on this "
+            "member's machine, with each ADDRESS filled in; without the service, restart the server with that flag"
+        )
 
     def advice_without_quorum(self) -> str:
         """Return advice for the operator when this member is not connected to a quorum.
@@ -228,7 +254,8 @@ class PeerView:
             urls = ",".join(f"{one.name}=URL" for one in missing)
             return NotReadyReason(
                 f"no leader: a quorum needs {len(voters) // 2 + 1} of {len(voters)} voters. Unreachable: {why}",
-                "start the unreachable members; if all their addresses have changed, restart this server with "
+                self._unreachable_peers.advice_after_move()
+                or "start the unreachable members; if all their addresses have changed, restart this server with "
                 f"--initial-cluster={urls}; {self._unreachable_peers.advice_without_quorum()}",
             )
         if own is not None and not self.transport.inbound_members():
@@ -240,6 +267,10 @@ class PeerView:
                 "member",
             )
         return NotReadyReason("no leader has been elected yet", "check the logs of the other members")
+
+
+def _with_placeholder(url: str) -> str:
+    return f"{url.partition(':')[0]}://ADDRESS:{url.rpartition(':')[2]}"
 
 
 def _label(member: Member) -> str:

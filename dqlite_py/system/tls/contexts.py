@@ -411,6 +411,11 @@ class ReloadingTlsContext(ssl.SSLContext):
                 log.info("reloaded the TLS files", extra={"files": ",".join(self._paths)})
         return self._current
 
+    def reload(self) -> None:
+        """Rebuild the context although its files are unchanged."""
+        self._seen = ()
+        self.current_context()
+
     def close_untrusted(self) -> None:
         """Reload changed TLS files, and close the connections whose CA is no longer trusted.
 
@@ -438,6 +443,7 @@ def server_context(
     monitor: HandshakeLimiter | None = None,
     allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
     responder: PlaintextResponder | None = None,
+    reissue: Callable[[bytes], bytes | None] = lambda _: None,
 ) -> ReloadingTlsContext:
     """Return the reloading TLS context of a server.
 
@@ -445,8 +451,9 @@ def server_context(
     that ``files.revocation_lists`` does not name, and whose subject is ``allowed``. ``alpn`` lists
     the offered protocols in order of preference; a client that wants none of them is served without
     ALPN. ``monitor`` limits handshakes and records failures. ``responder`` serves connections that
-    start with its prefix, which never reach the application. Raises StartRefused naming an unusable
-    file.
+    start with its prefix, which never reach the application. ``reissue`` receives the certificate
+    as PEM whenever it is loaded, and may return another one for the same key, to present instead.
+    Raises StartRefused naming an unusable file.
     """
     revocations = _revocations(files.revocation_lists) if verify_clients else None
 
@@ -461,7 +468,10 @@ def server_context(
         # certificate.
         context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
         context.num_tickets = 0
-        load_key_pair(context, files.certificate, files.key)
+        certificate, key = load_key_pair(context, files.certificate, files.key)
+        if reissued := reissue(certificate):
+            with pem.in_memory_file_path(reissued + key) as path:
+                context.load_cert_chain(path)
         if alpn:
             context.set_alpn_protocols(list(alpn))
         if verify_clients:
@@ -480,13 +490,15 @@ def client_context(
     alpn: Sequence[str] = (),
     allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
     match_common_name: bool = False,
+    accepts_any_host: Callable[[str], bool] = lambda _: False,
 ) -> ReloadingTlsContext:
     """Return the reloading TLS context of a client, which presents ``files.certificate`` if given.
 
     The server's certificate must be verified by ``files.ca_bundle`` or else the system's CAs, match
     the dialed host, and have an ``allowed`` subject. Without ``verify_server``, any certificate is
     accepted. With ``match_common_name``, a certificate that lists no DNS names may name the host in
-    its common name. Raises StartRefused naming an unusable file.
+    its common name. ``accepts_any_host`` receives the path of the CA bundle whenever that is loaded,
+    and can waive the match of the host. Raises StartRefused naming an unusable file.
     """
     revocations = _revocations(files.revocation_lists) if verify_server else None
 
@@ -505,6 +517,7 @@ def client_context(
             context.verify_mode = ssl.CERT_NONE
             return context
         _load_authorities(context, files.ca_bundle, ssl.Purpose.SERVER_AUTH)
+        context.check_hostname = not (files.ca_bundle and accepts_any_host(files.ca_bundle))
         return context
 
     return _reloading_context(ssl.PROTOCOL_TLS_CLIENT, files, build)
