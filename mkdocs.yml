@@ -93,6 +93,7 @@ nav:
       - webhooks.md
   - Operations:
       - cluster-management.md
+      - addresses.md
       - upgrading.md
       - monitoring.md
       - troubleshooting.md

@@ -147,6 +147,7 @@ def test_the_member_list_follows_random_moves_and_no_write_is_lost(seed: int, tm
     in_cluster(seed, tmp_path, scene)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damaged", [b"", b"[1]", b'{"2": 5}', b'{"2": ["http://["]}'])
 def test_one_member_with_the_new_list_reconnects_a_cluster_without_lookup_urls(damaged: bytes, tmp_path: Path) -> None:
     async def scene(cluster: MovingCluster) -> None:
