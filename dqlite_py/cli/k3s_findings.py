@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from dqlite_py.cli.installer.k3s import Datastore, K3s, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, read_record
+from dqlite_py.cli.installer.shared_settings import drift
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT, virtual_ip_problem
-from dqlite_py.errors import StartRefused
+from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.problem import Finding
 
@@ -47,5 +48,20 @@ def _findings(view: ClusterView, layout: Layout, k3s: K3s) -> Iterator[Finding]:
         remedy = "run `dqlite-py service install --k3s`" if k3s.datastore is Datastore.NONE else "see docs/migration.md"
         problem = f"k3s on this machine does not use this datastore; it has {k3s.datastore.value}"
         yield Finding(problem, remedy, is_advisory=not is_expected)
+    elif is_expected:
+        yield from _drift(layout, k3s)
     if problem := virtual_ip_problem(layout):
         yield Finding(f"this machine cannot take the virtual IP: {problem}", f"see `journalctl -u {VIRTUAL_IP_UNIT}`")
+
+
+def _drift(layout: Layout, k3s: K3s) -> Iterator[Finding]:
+    from dqlite_py.cli.installer.installed import installed_settings  # other machines do not need these modules
+    from dqlite_py.cli.installer.k3s_state import own_client
+
+    try:
+        settings = installed_settings(layout)
+        state = own_client(layout, settings.local_url).read_state(is_serializable=True)
+    except DqliteError as error:
+        yield Finding(f"cannot compare k3s's settings with the cluster's: {error}", is_advisory=True)
+    else:
+        yield from (Finding(*pair, is_advisory=True) for pair in drift(k3s, state, is_ipv6=":" in settings.address))

@@ -15,8 +15,8 @@ from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.failures import EXIT_FAILURE, describe_failure, print_error
 from dqlite_py.cli.go_flags import WrongFlag
 from dqlite_py.cli.installer import leaving, operations
-from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, parse_install, parse_set
-from dqlite_py.cli.installer.k3s_setup import join_token
+from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, command_name, parse_install, parse_set
+from dqlite_py.cli.installer.installed import installed_settings, is_installed, join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
 from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup
@@ -82,10 +82,10 @@ def install(words: tuple[str, ...]) -> None:
     """
     request = _parse(parse_install, words)
     if request.wants_help:
-        click.echo(USAGE.format(me=operations.command_name()))
+        click.echo(USAGE.format(me=command_name(os.environ)))
     elif not os.environ.get("INSTALL_DQLITE_PY_PROGRAM") and (request.source or _is_development_checkout()):
         script = _CHECKOUT_SCRIPT if _CHECKOUT_SCRIPT.exists() else _INSTALLED_SCRIPT
-        environment = {"INSTALL_DQLITE_PY_AS": operations.command_name(), **os.environ}
+        environment = {"INSTALL_DQLITE_PY_AS": command_name(os.environ), **os.environ}
         os.execvpe("sh", ["sh", str(script), *words], environment)  # noqa: S606, S607
     else:
         try:
@@ -126,7 +126,7 @@ def upgrade(layout: Layout, every: bool, is_dry_run: bool) -> int:
     Run as root. The settings and data are kept, and a service is restarted only if it runs. The
     packages run this command with --all after their installation.
     """
-    layouts = list(filter(operations.is_installed, _all_services(layout))) if every else [layout]
+    layouts = list(filter(is_installed, _all_services(layout))) if every else [layout]
     is_temporary = Program(Path(sys.prefix)).is_bundle and bool(os.environ.get("INSTALL_DQLITE_PY_SOURCE"))
     if layouts and (is_temporary or _is_development_checkout()):
         raise click.ClickException("this program is not installed yet; run `service install` without flags instead")
@@ -161,7 +161,7 @@ def token(layout: Layout) -> None:
     Run as root. If k3s uses this datastore, the token is valid for both.
     """
     require_root()
-    if not (text := join_token(operations.installed_settings(layout))):
+    if not (text := join_token(installed_settings(layout))):
         raise click.ClickException(f"{layout.unit} has no token yet; start it first")
     click.echo(text)
 

@@ -49,7 +49,7 @@ class ServiceBackups:
 @cache  # a command reads the settings once
 def service_backups() -> ServiceBackups | None:
     """Return the backup settings of the installed service; None if there is none or they are unreadable."""
-    from dqlite_py.cli.installer.operations import installed_settings  # it imports the whole installer
+    from dqlite_py.cli.installer.installed import installed_settings
 
     try:
         layout = Layout.of(os.environ.get(INSTANCE_VARIABLE, ""))

@@ -59,9 +59,12 @@ _INTERRUPTED = """
 import os, sys
 from dqlite_py.cli.installer import operations, steps
 from dqlite_py.cli.main import main
+left = int(sys.argv[1])
 def carry_out(plan, is_dry_run):
-    steps.carry_out(plan[: int(sys.argv[1])], is_dry_run=is_dry_run)
-    if int(sys.argv[1]) < len(plan):
+    global left
+    steps.carry_out(plan[:left], is_dry_run=is_dry_run)
+    left -= len(plan)
+    if left < 0:
         os._exit(137)
 operations.carry_out = carry_out
 sys.exit(main(sys.argv[2:]))

@@ -12,12 +12,11 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import leaving, operations, removal, restore
+from dqlite_py.cli.installer import installed, leaving, operations, removal, restore
 from dqlite_py.cli.installer.arguments import parse_install
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, K3s
-from dqlite_py.cli.installer.k3s_migration import Migration, move_data, preconditions, undo_steps
-from dqlite_py.cli.installer.k3s_setup import K3sSetup
+from dqlite_py.cli.installer.k3s_migration import Migration, move_data, running_etcd_urls, undo_steps
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.membership import former_cluster_file
 from dqlite_py.cli.installer.settings import Settings, resolve
@@ -35,10 +34,10 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """A founder whose flags are saved, and which has neither a unit nor data."""
     monkeypatch.setattr(Layout, "settings", tmp_path / "etc")
     monkeypatch.setattr(Layout, "state", tmp_path / "state")
-    for module in (operations, removal):
+    for module in (installed, removal):
         monkeypatch.setattr(module, "has_systemd", lambda: True)
     monkeypatch.setattr(removal, "is_systemd_running", lambda: True)
-    monkeypatch.setattr(operations, "find_unit_file", lambda _: None)
+    monkeypatch.setattr(installed, "find_unit_file", lambda _: None)
     layout = Layout("", tmp_path, tmp_path)
     layout.settings.mkdir()
     layout.data.mkdir(parents=True)
@@ -100,23 +99,12 @@ def test_the_directory_that_k3s_recreates_blocks_neither_a_repeated_migration_no
     (migration.retired_etcd / "name").write_text("original")
     migration.etcd.mkdir()
     (migration.etcd / "name").write_text("recreated")
-    assert list(preconditions(migration)) == []
-    move(move_data(migration, settings, PROGRAM, K3S))
+    assert running_etcd_urls(migration) == ()
+    move(move_data(migration, settings, PROGRAM, K3S, has_data=False))
     for _ in range(2):
         move(undo_steps(migration, settings, K3S))
         assert (migration.etcd / "name").read_text() == "original"
         assert (migration.etcd / "member").exists()
-
-
-def test_a_migration_first_stops_a_service_that_would_create_an_empty_cluster(
-    settings: Settings, tmp_path: Path
-) -> None:
-    """The unit of a failed installation is restarted until embedded etcd releases its ports."""
-    settings.layout.unit_file.touch()
-    setup = K3sSetup(settings, PROGRAM, K3S, Migration(Datastore.ETCD, tmp_path / "db", imports=True), "", "")
-    steps = [step.description for step in setup.configure()]
-    earlier = steps[: steps.index("run systemctl stop k3s.service")]
-    assert {"run systemctl stop dqlite-py.service", f"remove {settings.layout.unit_file}"} <= {*earlier}
 
 
 @pytest.mark.parametrize("has_unit", [False, True])
@@ -137,10 +125,10 @@ def test_a_service_with_auto_restore_keeps_its_key_and_revision_bump(settings: S
     words = {f"--restore-identity={key}", "--bump-revision=1000", "--mark-compacted"}
     flags = Flags((*FOUNDER, "--auto-restore", f"--snapshot-dir={tmp_path}", "--snapshot-schedule=@daily", *words))
     layout.flags_file.write_text(flags.as_text())
-    installed, _ = restore.use_copies(resolve(layout, flags), PROGRAM)  # a copy is deleted after the first start
-    assert words <= {*installed.command_line}
+    planned, _ = restore.use_copies(resolve(layout, flags), PROGRAM, ())  # a copy is deleted after the first start
+    assert words <= {*planned.command_line}
     (layout.data / "identity.json").write_text("{}")
-    assert words <= {*operations.installed_settings(layout).command_line}
+    assert words <= {*installed.installed_settings(layout).command_line}
 
 
 def test_an_instance_does_not_take_over_a_directory_with_other_files(
@@ -150,10 +138,10 @@ def test_an_instance_does_not_take_over_a_directory_with_other_files(
     monkeypatch.setattr(Layout, "state", tmp_path / "state")
     request = parse_install([*FOUNDER, "--instance=backups"], {})
     (tmp_path / "state/data").mkdir(parents=True)  # such as the mount point of another disk
-    assert operations.check_install(request).layout.instance == "backups"
+    operations.check_install(request, PROGRAM)
     (tmp_path / "state/monday.zip").touch()
     with pytest.raises(StartRefused, match=r"monday\.zip exists"):
-        operations.check_install(request)
+        operations.check_install(request, PROGRAM)
 
 
 def test_a_flag_of_k3s_is_refused_with_the_place_where_it_belongs() -> None:

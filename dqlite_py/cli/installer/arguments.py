@@ -6,7 +6,9 @@ import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from typing import Final
 
 from dqlite_py.cli.go_flags import WrongFlag, commands_flags
@@ -26,15 +28,19 @@ Usage:
 previous run are kept. With flags, they are all replaced; `dqlite-py service set` changes single ones.
 
 Options:
-  --k3s                 Also run a k3s server on this datastore, and take daily backups.
+  --k3s                 Also run a k3s server on this datastore, and take backups twice a day.
   --k3s-installer FILE  If k3s is not installed, run this copy of its installer instead of
                         downloading https://get.k3s.io.
+  --virtual-ip ADDRESS  Serve the Kubernetes API on this address, which keepalived moves between
+                        the servers. Joining machines inherit it; 'none' removes it.
+  --record-k3s-settings Make this server's k3s settings those of the cluster.
   --migrate             Move an existing k3s from SQLite or embedded etcd without asking.
   --instance NAME       Install a member of a separate cluster beside the default service.
   --dry-run             Print every step without changing anything.
   --source SOURCE       Install the program from a checkout, a wheel, the URL of a git repository,
                         or the single-file build. [default: this program or checkout]
-  --address HOST        Advertise this address to members and clients. [default: detected]
+  --address HOST        Always advertise this address to members and clients. [default: k3s's
+                        node-ip, or a detected address, whose changes the server follows]
   --tls-san NAME        Add a host name or address to the certificates. Can be repeated.
   --restore PATH        With --cluster-init, start from a snapshot, the latest state in a backup
                         directory or bucket, an etcd snapshot, or k3s's state.db.
@@ -56,8 +62,10 @@ Environment variables:
   INSTALL_K3S_*, K3S_*                Passed to the installer of k3s."""
 
 INSTANCE_VARIABLE: Final = "INSTALL_DQLITE_PY_INSTANCE"  # an instance's own command sets it
-_SWITCHES: Final = ("dry-run", "help", "k3s", "migrate")
-_OPTIONS: Final = ("instance", "k3s-installer", "source", "token", "token-file", "unset")
+NO_VIRTUAL_IP: Final = "none"
+_K3S_OPTIONS: Final = "k3s-installer|migrate|record-k3s-settings|virtual-ip"
+_SWITCHES: Final = ("dry-run", "help", "k3s", "migrate", "record-k3s-settings")
+_OPTIONS: Final = ("instance", "k3s-installer", "source", "token", "token-file", "unset", "virtual-ip")
 _PATH_FLAGS: Final = "[a-z-]+-file|snapshot-dir|snapshot-mirror|restore|restore-identity|k3s-installer"
 _K3S_FLAGS_HINT: Final = "The flags of k3s belong in /etc/rancher/k3s/config.yaml."
 _URL: Final = r"https?://([^][/,:@\s]+|\[[^],]+\]):[0-9]+/?"
@@ -76,8 +84,15 @@ class Request:
     k3s: bool = False
     k3s_installer: str = ""
     migrate: bool = False
+    virtual_ip: str = ""
+    records_k3s_settings: bool = False
     is_dry_run: bool = False
     wants_help: bool = False
+
+
+def command_name(environment: Mapping[str, str]) -> str:
+    """Return the command that the operator typed, for use in messages."""
+    return environment.get("INSTALL_DQLITE_PY_AS", "dqlite-py service install")
 
 
 def parse_install(arguments: Sequence[str], environment: Mapping[str, str]) -> Request:
@@ -105,17 +120,20 @@ def parse_install(arguments: Sequence[str], environment: Mapping[str, str]) -> R
 def parse_set(arguments: Sequence[str], environment: Mapping[str, str]) -> Request:
     """Parse the arguments of ``service set``. Raises the errors of ``parse_install``."""
     given = Flags(tuple(_normalize(arguments)))
-    for word in given.only("k3s|k3s-installer|migrate|source|token|token-file"):
+    for word in given.only(f"k3s|{_K3S_OPTIONS}|source|token|token-file"):
         raise StartRefused(reason=f"--{name_of(word)} is not a saved setting; pass it to `dqlite-py service install`")
     return _request(given, environment)
 
 
 def _request(given: Flags, environment: Mapping[str, str]) -> Request:
-    for word in given.only("instance|k3s-installer|unset"):
+    for word in given.only("instance|k3s-installer|unset|virtual-ip"):
         if not word.partition("=")[2]:  # an unset shell variable must not select the default service
             raise StartRefused(reason=f"--{name_of(word)} needs a value")
-    if given.only("k3s-installer|migrate") and not given.is_on("k3s"):
-        raise StartRefused(reason="--migrate and --k3s-installer need --k3s")
+    for word in () if given.is_on("k3s") else given.only(_K3S_OPTIONS):
+        raise StartRefused(reason=f"--{name_of(word)} needs --k3s")
+    virtual_ip = given.value("virtual-ip")
+    with suppress(ValueError):  # a check reports a value that is not an address
+        virtual_ip = str(ip_address(virtual_ip))
     return Request(
         flags=given.without("|".join((*_SWITCHES, *_OPTIONS))),
         unset=tuple(name.removeprefix("--") for name in given.items("unset")),
@@ -126,6 +144,8 @@ def _request(given: Flags, environment: Mapping[str, str]) -> Request:
         k3s=given.is_on("k3s"),
         k3s_installer=given.value("k3s-installer"),
         migrate=given.is_on("migrate"),
+        virtual_ip=virtual_ip,
+        records_k3s_settings=given.is_on("record-k3s-settings"),
         is_dry_run=bool(given.only("dry-run")),
         wants_help=bool(given.only("help")),
     )

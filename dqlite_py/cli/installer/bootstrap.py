@@ -18,11 +18,11 @@ from pathlib import Path
 from dqlite_py.cli.failures import describe_failure
 from dqlite_py.cli.go_flags import WrongFlag
 from dqlite_py.cli.installer import operations
-from dqlite_py.cli.installer.arguments import USAGE, parse_install
+from dqlite_py.cli.installer.arguments import USAGE, command_name, parse_install
 from dqlite_py.cli.installer.dependencies import (
     EXTRAS,
     UNPINNED_ADVICE,
-    has_modules,
+    find_modules,
     install_extra,
     is_pinned,
     pinned,
@@ -54,7 +54,7 @@ def main(arguments: Sequence[str]) -> str | None:
 def _install(package: str, words: Sequence[str]) -> None:
     request = parse_install(words, os.environ)
     if request.wants_help:
-        say(USAGE.format(me=operations.command_name()))
+        say(USAGE.format(me=command_name(os.environ)))
         return
     if installed := os.environ.get("INSTALL_DQLITE_PY_PROGRAM"):
         operations.install(request, Program(Path(installed).absolute()))
@@ -63,7 +63,7 @@ def _install(package: str, words: Sequence[str]) -> None:
     # An earlier installation has the packages that read a configuration file.
     sys.path.append(sysconfig.get_path("purelib", "venv", {"base": str(SCRIPT_PREFIX)}))
     with suppress(ImportError):  # the installed program checks again
-        operations.check_install(request)
+        operations.check_install(request, program)
     if not request.is_dry_run:
         require_root()
     say(f"Installing {request.source or package.removesuffix('[speed]')} in {program.prefix}")
@@ -73,7 +73,7 @@ def _install(package: str, words: Sequence[str]) -> None:
         command = [program.python, "-I", "-m", "dqlite_py.cli.installer.bootstrap", "", *words]
         os.execve(program.python, command, environment)  # noqa: S606
     try:
-        operations.install(request, program, with_regexp=bool(package))
+        operations.install(request, program, is_bundle=not package)
     except ImportError as error:
         say(f"The remaining steps depend on files that only the installed program can read ({error}).")
 
@@ -84,17 +84,17 @@ def _bundle_steps(program: Program) -> Iterator[Step]:
 
 
 def _pip_steps(program: Program, package: str) -> Iterator[Step]:
-    pip, extras = pip_install(program), [extra for extra in EXTRAS if has_modules(program, extra.module)]
-    if not has_modules(program, "dqlite_py", "pip"):
+    pip, modules = pip_install(program), find_modules(program, "dqlite_py", "pip", *(one.module for one in EXTRAS))
+    if not {"dqlite_py", "pip"} <= modules:
         # Run through a link, or from another virtual environment, Python would not find its library.
         yield run(os.path.realpath(sys.executable), "-I", "-m", "venv", "--clear", str(program.prefix))
-    if not is_pinned():
+    if not is_pinned(os.environ):
         yield run(*pip, "--force-reinstall", "--no-deps", package)
         yield run(*pip, package)
         return
     # The dependencies come first, so that a refused download leaves the program as it was.
     yield run(*pip, *pinned("runtime"), failure=f"pip cannot install the pinned dependencies; {UNPINNED_ADVICE}")
-    yield from (install_extra(program, extra) for extra in extras)
+    yield from (install_extra(program, extra, os.environ) for extra in EXTRAS if extra.module in modules)
     words = [*pip, "--force-reinstall", "--no-deps", "--no-build-isolation", package]
     if package.removesuffix("[speed]").endswith(".whl"):
         yield run(*words)

@@ -7,10 +7,10 @@ import os
 import pwd
 import re
 import shutil
-import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer.flags import read_text
@@ -64,6 +64,8 @@ def create_user(layout: Layout, program: Program) -> None:
     account = pwd.getpwnam(user)
     os.chown(layout.state, account.pw_uid, account.pw_gid)
     layout.state.chmod(0o700)
+    if not succeeds_as(user, "/bin/sh", "-c", 'test -x "$0"', str(layout.settings)):  # made under a strict umask
+        layout.settings.chmod(0o755)
 
 
 def split_token(text: str) -> tuple[str, str]:
@@ -79,6 +81,11 @@ def stored_token(settings: Settings) -> str:
 
         if token := load_current_token(str(settings.data_directory)):
             return token.text
+    return first_token(settings)
+
+
+def first_token(settings: Settings) -> str:
+    """Return the secret in the service's token file; "" if it has none, or if a dry run may not read it."""
     path = settings.configured.value("token-file")
     if path and os.access(file := settings.layout.state / path, os.R_OK) and file.stat().st_size:
         return split_token(read_token(str(file)))[0]
@@ -90,24 +97,27 @@ def has_token_file(layout: Layout) -> bool:
     return layout.token_file.exists() and layout.token_file.stat().st_size > 0
 
 
-def credential_steps(settings: Settings, token: str) -> Iterator[Step]:
+def credential_steps(settings: Settings, token: str, *, has_token: bool) -> Iterator[Step]:
     """Yield the steps that write the token and the certificates. ``token`` is the given secret, if any."""
     layout = settings.layout
-    is_new = not token and not has_token_file(layout)
+    is_new = not token and not has_token
     if settings.uses_token_file and (token or is_new):
-        text = token or ClusterToken.generate(os.urandom).text
-        write = partial(write_file, layout.token_file, f"{text}\n", 0o600, layout.name)
+        write = partial(_write_token, layout, token)
         yield Step(f"write {'a new' if is_new else 'the'} token to {layout.token_file}", write)
     if settings.signs_certificates:
         sign = partial(_sign_certificates, settings, is_new_token=is_new)
         yield Step(f"sign certificates for {settings.address} in {layout.settings}", sign)
 
 
+def _write_token(layout: Layout, token: str) -> None:
+    write_file(layout.token_file, f"{token or ClusterToken.generate(os.urandom).text}\n", 0o600, layout.name)
+
+
 def _sign_certificates(settings: Settings, *, is_new_token: bool) -> None:
     """Create the cluster's CA or fetch it from another server, and write this machine's certificates."""
     from dqlite_py.cli import provision  # it needs installed packages
 
-    layout, flags, host_name = settings.layout, settings.configured, socket.gethostname()
+    layout, flags, host_name = settings.layout, settings.configured, settings.host_name
     say(f"Signing certificates for {settings.address} in {layout.settings}")
     peer_url = flags.value("listen-peer-urls") or settings.url("https", settings.port + 1)
     words = [f"--owner={layout.name}", f"--name={flags.value('name') or host_name}"]
@@ -119,26 +129,28 @@ def _sign_certificates(settings: Settings, *, is_new_token: bool) -> None:
         raise StartRefused(reason=failure)
 
 
-def environment_step(settings: Settings) -> Step:
-    """Return the step that stores this shell's AWS variables for the service, if it uses a bucket."""
-    names = sorted(key for key, value in os.environ.items() if re.fullmatch("AWS_[A-Z0-9_]*", key) and value)
-    names = names if settings.uses_bucket else []
+def environment_step(settings: Settings, variables: Mapping[str, str]) -> Step:
+    """Return the step that stores variables for the service."""
     path = settings.layout.environment_file
-    action = f"store {', '.join(names)} in {path}" if names else f"create {path} if it is missing"
-    return Step(action, partial(_write_environment, settings, names))
+    action = f"store {', '.join(sorted(variables))} in {path}" if variables else f"create {path} if it is missing"
+    return Step(action, partial(_write_environment, settings, variables))
 
 
-def _write_environment(settings: Settings, names: list[str]) -> None:
+def store_variables(path: Path, variables: Mapping[str, str]) -> None:
+    """Set variables in a unit's environment file, and keep its other lines. An empty value removes a variable."""
+    lines = [line for line in read_text(path).splitlines() if line.partition("=")[0].strip() not in variables]
+    escaped = {name: re.sub(r'[\\"$`]', r"\\\g<0>", value) for name, value in sorted(variables.items()) if value}
+    lines += [f'{name}="{value}"' for name, value in escaped.items()]
+    write_file(path, "".join(f"{line}\n" for line in lines), 0o600)
+
+
+def _write_environment(settings: Settings, variables: Mapping[str, str]) -> None:
     path = settings.layout.environment_file
-    replaced = {*names, "AWS_SESSION_TOKEN"} if "AWS_ACCESS_KEY_ID" in names else {*names}
-    lines = [line for line in read_text(path).splitlines() if line.partition("=")[0].strip() not in replaced]
-    for name in names:
-        escaped = re.sub(r'[\\"$`]', r"\\\g<0>", os.environ[name])
-        lines.append(f'{name}="{escaped}"')
-    if names or not path.exists():
-        write_file(path, "".join(f"{line}\n" for line in lines), 0o600)
+    outdated = {"AWS_SESSION_TOKEN": ""} if "AWS_ACCESS_KEY_ID" in variables else {}
+    if variables or not path.exists():
+        store_variables(path, {**outdated, **variables})
     path.chmod(path.stat().st_mode & ~0o007)
-    if settings.uses_bucket and not any(line.lstrip().startswith("AWS_") for line in lines):
+    if settings.uses_bucket and not any(line.lstrip().startswith("AWS_") for line in read_text(path).splitlines()):
         warn(
             f"{path} has no AWS credentials. Unless this machine has an IAM role, add AWS_ACCESS_KEY_ID and "
             "AWS_SECRET_ACCESS_KEY there and restart the service"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,6 @@ import dqlite_py
 from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, run, say
-from dqlite_py.errors import StartRefused
 
 UNPINNED_ADVICE: Final = "if these versions are not available for this machine, set INSTALL_DQLITE_PY_UNPINNED=true"
 _PINS: Final = Path(dqlite_py.__file__).parent / "requirements"
@@ -36,9 +35,9 @@ REGEXP: Final = Extra("regexp", "re2", "google-re2>=1.1", "queries with REGEXP")
 EXTRAS: Final = (S3, ENCRYPTION, REGEXP)
 
 
-def is_pinned() -> bool:
+def is_pinned(environment: Mapping[str, str]) -> bool:
     """Return whether pip must install the pinned versions and check their hashes."""
-    return os.environ.get("INSTALL_DQLITE_PY_UNPINNED") != "true"
+    return environment.get("INSTALL_DQLITE_PY_UNPINNED") != "true"
 
 
 def pip_install(program: Program) -> list[str]:
@@ -51,16 +50,18 @@ def pinned(group: str) -> list[str]:
     return ["--require-hashes", "--requirement", str(_PINS / f"{group}.txt")]
 
 
-def has_modules(program: Program, *modules: str) -> bool:
-    """Return whether ``program`` exists and has these top-level modules."""
-    code = "import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))"
-    words = [program.python, "-I", "-c", code, *modules]
-    return os.path.exists(program.python) and subprocess.run(words, capture_output=True, check=False).returncode == 0  # noqa: S603
+def find_modules(program: Program, *modules: str) -> frozenset[str]:
+    """Return those of the top-level ``modules`` that ``program`` has; none if it does not exist."""
+    if not os.path.exists(program.python):
+        return frozenset()
+    code = "import importlib.util as u, sys; print(*filter(u.find_spec, sys.argv[1:]))"
+    done = subprocess.run([program.python, "-I", "-c", code, *modules], capture_output=True, text=True, check=False)  # noqa: S603
+    return frozenset(done.stdout.split())
 
 
-def install_extra(program: Program, extra: Extra) -> Step:
+def install_extra(program: Program, extra: Extra, environment: Mapping[str, str]) -> Step:
     """Return the step that installs or updates an extra. Only the one for REGEXP may fail."""
-    words = [*pip_install(program), *(pinned(extra.group) if is_pinned() else [extra.requirement])]
+    words = [*pip_install(program), *(pinned(extra.group) if is_pinned(environment) else [extra.requirement])]
     if extra is REGEXP:  # it is not available for Alpine or 32-bit machines
         words += ["--only-binary", "google-re2"]
         return Step(run(*words).description, partial(_try_to_install_regexp, words))
@@ -76,17 +77,11 @@ def _try_to_install_regexp(words: list[str]) -> None:
         say("Cannot install google-re2 on this machine, so the SQL operator REGEXP is unavailable.")
 
 
-def missing_extras(settings: Settings, program: Program, *, with_regexp: bool) -> Iterator[Step]:
-    """Yield the steps that install the extras which the settings need. Raises StartRefused."""
+def missing_extras(settings: Settings, modules: Collection[str], *, with_regexp: bool = False) -> list[Extra]:
+    """Return the extras that the settings need, and whose module is not among ``modules``."""
     needs = {
         S3: settings.uses_bucket,
         ENCRYPTION: bool(settings.configured.values("snapshot-recipients|restore-identity")),
-        REGEXP: with_regexp and not program.is_bundle,
+        REGEXP: with_regexp,
     }
-    for extra in (extra for extra, is_needed in needs.items() if is_needed and not has_modules(program, extra.module)):
-        if program.is_bundle:
-            raise StartRefused(
-                reason=f"{extra.purpose} need the package {extra.module}, which the build for this machine does not "
-                "include; install from a checkout, or remove the setting"
-            )
-        yield install_extra(program, extra)
+    return [extra for extra, is_needed in needs.items() if is_needed and extra.module not in modules]

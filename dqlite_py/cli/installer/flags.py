@@ -23,6 +23,11 @@ def name_of(word: str) -> str:
     return word.partition("=")[0].removeprefix("--")
 
 
+def either_form(names: Iterable[str]) -> str:
+    """Return the pattern for these flags with and without the prefix ``no-``."""
+    return "|".join(f"(no-)?{re.escape(name.removeprefix('no-'))}" for name in names)
+
+
 @dataclass(frozen=True, slots=True)
 class Flags:
     """Flags in the form ``--name`` or ``--name=value``, in order. A name may occur several times.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -22,14 +22,19 @@ def _share(layout: Layout) -> Path:
     return layout.command_directory.parent / "share"
 
 
-def write_help(layout: Layout, program: Program) -> Iterator[Step]:
+def installed_shells() -> tuple[str, ...]:
+    """Return the shells on this machine for which there are completions."""
+    return tuple(filter(shutil.which, _COMPLETIONS))
+
+
+def write_help(layout: Layout, program: Program, shells: Iterable[str]) -> Iterator[Step]:
     """Yield the steps that write the files, or that remove those which would hide a package's own."""
     if program.prefix == PACKAGE_PREFIX:
         yield remove_help(layout)
         return
     pages = _share(layout) / "man/man1"
     yield Step(f"write the man pages to {pages}", partial(_write_pages, pages, program))
-    for shell in filter(shutil.which, _COMPLETIONS):
+    for shell in shells:
         path = _share(layout) / _COMPLETIONS[shell]
         yield Step(f"write {path}", partial(_write_completion, path, shell, program))
 

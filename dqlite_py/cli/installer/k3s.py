@@ -7,8 +7,9 @@ import hmac
 import os
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from enum import Enum
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum, IntEnum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -20,15 +21,24 @@ from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import StartRefused
 
 K3S_UNIT: Final = "k3s.service"
+TOKEN_VARIABLE: Final = "K3S_TOKEN"  # noqa: S105
+DATASTORE_KEYS: Final = ("datastore-endpoint", "datastore-cafile", "datastore-certfile", "datastore-keyfile")
 _DEFAULT_CONFIG: Final = "/etc/rancher/k3s/config.yaml"
 _DEFAULT_DATA: Final = "/var/lib/rancher/k3s"
 _DROP_IN_NAME: Final = "dqlite-py.yaml"
 _SHORT_FLAGS: Final = {"c": "config", "d": "data-dir", "t": "token"}
+_API_PORT: Final = 6443
 _VARIABLES: Final = {
+    "AWS_ACCESS_KEY_ID": "etcd-s3-access-key",
+    "AWS_SECRET_ACCESS_KEY": "etcd-s3-secret-key",
+    "AWS_SESSION_TOKEN": "etcd-s3-session-token",
+    "K3S_AGENT_TOKEN": "agent-token",
+    "K3S_AGENT_TOKEN_FILE": "agent-token-file",
+    "K3S_NODE_NAME": "node-name",
     "K3S_DATA_DIR": "data-dir",
     "K3S_DATASTORE_CAFILE": "datastore-cafile",
     "K3S_DATASTORE_ENDPOINT": "datastore-endpoint",
-    "K3S_TOKEN": "token",
+    TOKEN_VARIABLE: "token",
     "K3S_TOKEN_FILE": "token-file",
 }
 
@@ -42,13 +52,24 @@ class Datastore(Enum):
     EXTERNAL = "an external datastore"
 
 
+class Rank(IntEnum):
+    """The sources of settings in k3s's order of precedence."""
+
+    VARIABLE = auto()
+    FILE = auto()  # config.yaml, and drop-ins whose names sort before the installer's
+    DROP_IN = auto()  # the installer's file
+    LATER_FILE = auto()
+    FLAG = auto()
+
+
 class K3sSetting(NamedTuple):
-    """One value from one source."""
+    """One setting from one source."""
 
     name: str
-    value: str
+    values: tuple[str, ...]
     origin: str
-    overrides_drop_in: bool = False
+    rank: Rank = Rank.FILE
+    appends: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +78,58 @@ class K3s:
 
     program: str  # empty if k3s is not installed
     drop_in: Path  # the configuration file that belongs to the installer
-    settings: Sequence[K3sSetting]  # later ones take precedence
+    settings: Sequence[K3sSetting] = field(repr=False)
+    own_data: Datastore = Datastore.NONE  # the data in k3s's directory
+    stored_token: str = field(default="", repr=False)  # the content of server/token
+    file_token: str = field(default="", repr=False)  # the content of the file that token-file names
+    environment_file: Path | None = None  # the file that k3s's installer gives the unit; None for another unit
 
-    def value(self, name: str, *, with_drop_in: bool = True) -> str:
+    def _effective(self, name: str) -> list[K3sSetting]:
+        """A file replaces earlier files unless its key ends in +. Flags add to files, and both replace a variable."""
+        found: list[K3sSetting] = []
+        for one in sorted((one for one in self.settings if one.name == name), key=lambda one: one.rank):
+            found = [*(old for old in found if one.appends and old.rank is not Rank.VARIABLE), one]
+        return found
+
+    def values(self, name: str) -> list[str]:
+        """Return the values that k3s uses for a setting that can be repeated."""
+        return [value for one in self._effective(name) for value in one.values]
+
+    def value(self, name: str) -> str:
         """Return the value that k3s uses for a setting, or ""."""
-        found = [one for one in self.settings if one.name == name and (with_drop_in or one.origin != str(self.drop_in))]
-        return found[-1].value if found else ""
+        return ["", *self.values(name)][-1]
+
+    def items(self, name: str) -> list[str]:
+        """Return the items of a setting whose values may be lists with commas."""
+        return [item.strip() for value in self.values(name) for item in value.split(",") if item.strip()]
+
+    def origin(self, name: str) -> str:
+        """Return the last place that sets a setting, or ""."""
+        return ["", *(one.origin for one in self._effective(name))][-1]
+
+    def without_drop_in(self) -> K3s:
+        """Return the operator's own configuration."""
+        return self.with_drop_in({})
+
+    def with_drop_in(self, values: Mapping[str, str]) -> K3s:
+        """Return the configuration that results if the installer's file has only these values."""
+        own = [K3sSetting(name, (value,), str(self.drop_in), Rank.DROP_IN) for name, value in values.items()]
+        return replace(self, settings=(*(one for one in self.settings if one.rank is not Rank.DROP_IN), *own))
+
+    def drop_in_value(self, name: str) -> str:
+        """Return the value that the installer's file has for a setting, or ""."""
+        return replace(self, settings=[one for one in self.settings if one.rank is Rank.DROP_IN]).value(name)
+
+    @property
+    def virtual_ip(self) -> str:
+        """The virtual IP that the installer has configured, or ""."""
+        return self.drop_in_value("tls-san")
+
+    @property
+    def api_url(self) -> str:
+        """The URL at which programs on this machine reach the API server."""
+        host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound := self.value("bind-address"), bound)  # noqa: S104
+        return f"https://{f'[{host}]' if ':' in host else host}:{self.value('https-listen-port') or _API_PORT}"
 
     @property
     def server_directory(self) -> Path:
@@ -72,11 +139,8 @@ class K3s:
     @property
     def datastore(self) -> Datastore:
         """The datastore that k3s uses at its next start. Embedded etcd takes precedence over any setting."""
-        if os.path.exists(self.server_directory / "db/etcd/member/wal"):
-            return Datastore.ETCD
-        if self.value("datastore-endpoint"):
-            return Datastore.EXTERNAL
-        return Datastore.SQLITE if os.path.exists(self.server_directory / "db/state.db") else Datastore.NONE
+        is_external = self.own_data is not Datastore.ETCD and self.value("datastore-endpoint")
+        return Datastore.EXTERNAL if is_external else self.own_data
 
     def uses(self, layout: Layout, client_urls: Collection[str]) -> bool:
         """Return whether k3s is configured for the cluster of a service, whose members have these URLs."""
@@ -91,12 +155,32 @@ class K3s:
 
     def stored_secret(self) -> str:
         """Return the secret with which k3s has encrypted its data; "" before its first start."""
-        return secret_of(read_text(self.server_directory / "token"))
+        return secret_of(self.stored_token)
+
+    @property
+    def token_origin(self) -> str:
+        """The place where the operator's configuration sets the token, or ""."""
+        return self.origin("token-file") or self.without_drop_in().origin("token")
 
     def configured_secret(self) -> str:
-        """Return the secret that the operator's own configuration sets, or ""."""
-        file = self.value("token-file", with_drop_in=False)
-        return secret_of(read_text(Path(file)) if file else self.value("token", with_drop_in=False))
+        """Return the secret in the operator's files or flags, which outranks any that the installer saves; or ""."""
+        if self.value("token-file"):
+            return secret_of(self.file_token)
+        return "" if self.token_origin == TOKEN_VARIABLE else secret_of(self.without_drop_in().value("token"))
+
+    def saved_secrets(self) -> list[str]:
+        """Return the secrets that installers have saved: in the drop-in of 0.4.0, and in the unit's variable."""
+        variables = (one.values[0] for one in self.settings if one.origin == TOKEN_VARIABLE)
+        return [secret_of(token) for token in (self.drop_in_value("token"), *variables) if token]
+
+    def next_secret(self) -> str:
+        """Return the secret that k3s uses at its next start."""
+        return secret_of(self.file_token or self.value("token")) or self.stored_secret()
+
+
+def is_true(value: str) -> bool:
+    """Return whether k3s takes the value of a switch as true."""
+    return value.lower() in ("true", "t", "1", "y")
 
 
 def _place(url: str) -> str:
@@ -125,22 +209,48 @@ def unit_drop_in(layout: Layout) -> Path:
     return layout.unit_directory / f"{K3S_UNIT}.d/dqlite-py.conf"
 
 
-def read_k3s() -> K3s:
-    """Read k3s's unit and configuration files. Raises StartRefused if one is malformed."""
-    if find_unit_file(K3S_UNIT):
-        (program, *words), environment = read_command(K3S_UNIT)
-    else:  # k3s's installer copies these into the unit
-        program, words, environment = "", shlex.split(os.environ.get("INSTALL_K3S_EXEC", "")), dict(os.environ)
-    flags = dict(_flags(words))
-    config = flags.get("config") or environment.get("K3S_CONFIG_FILE") or _DEFAULT_CONFIG
-    directory = Path("/", f"{config}.d")
-    found = [K3sSetting(name, environment[key], key) for key, name in _VARIABLES.items() if environment.get(key)]
-    drop_ins = sorted(path for path in directory.glob("*") if path.suffix.lower() in (".yaml", ".yml"))
-    for path in (Path("/", config), *filter(Path.is_file, drop_ins)):
-        is_later = path.parent == directory and path.name > _DROP_IN_NAME
-        found += [K3sSetting(name, value, str(path), is_later) for name, value in _read_yaml(path).items()]
-    found += [K3sSetting(name, value, f"the command line of {K3S_UNIT}", True) for name, value in flags.items()]
-    return K3s(program, directory / _DROP_IN_NAME, found)
+def read_k3s(*, before_installer: bool = False) -> K3s:
+    """Read k3s's unit, configuration and directory. Raises StartRefused if a file is malformed, and OSError.
+
+    With ``before_installer``, or without a unit, the result describes the unit that k3s's installer would write.
+    """
+    if not before_installer and (unit := find_unit_file(K3S_UNIT)):
+        words, environment = read_command(K3S_UNIT)
+        file = Path(f"{unit}.env") if f"{unit}.env" in read_text(unit) else None
+    else:
+        try:
+            words = ["", *shlex.split(os.environ.get("INSTALL_K3S_EXEC", ""))]
+        except ValueError:
+            raise StartRefused(reason="INSTALL_K3S_EXEC contains an unclosed quote") from None
+        environment = {key: value for key, value in os.environ.items() if key[:4] == "K3S_" and key != TOKEN_VARIABLE}
+        file = Path(os.environ.get("INSTALL_K3S_SYSTEMD_DIR") or Layout().unit_directory, f"{K3S_UNIT}.env")
+    return replace(read_configuration(words, environment), environment_file=file)
+
+
+def read_configuration(command: Sequence[str], environment: Mapping[str, str]) -> K3s:
+    """Return the k3s that this command line would start. Raises the errors of ``read_k3s``."""
+    flags = list(_flags(command[1:]))
+    config = Path("/", environment.get("K3S_CONFIG_FILE") or dict(reversed(flags)).get("config") or _DEFAULT_CONFIG)
+    drop_in = Path(f"{config}.d", _DROP_IN_NAME)
+    variables = ((key, name) for key, name in _VARIABLES.items() if environment.get(key))
+    found = [K3sSetting(name, (environment[key],), key, Rank.VARIABLE) for key, name in variables]
+    found += _read_yaml(config, Rank.FILE)
+    for path in sorted(drop_in.parent.glob("*")):
+        if path.suffix.lower() in (".yaml", ".yml") and path.is_file():
+            found += _read_yaml(
+                path, Rank.DROP_IN if path == drop_in else Rank.FILE if path < drop_in else Rank.LATER_FILE
+            )
+    origin = f"the command line of {K3S_UNIT}" if command[0] else "INSTALL_K3S_EXEC"
+    found += [K3sSetting(name, (value,), origin, Rank.FLAG, appends=True) for name, value in flags]
+    k3s = K3s(command[0], drop_in, tuple(found))
+    places = {"db/etcd/member/wal": Datastore.ETCD, "db/state.db": Datastore.SQLITE}
+    stored = (kind for name, kind in places.items() if os.path.exists(k3s.server_directory / name))
+    return replace(
+        k3s,
+        own_data=next(stored, Datastore.NONE),
+        stored_token=read_text(k3s.server_directory / "token"),
+        file_token=k3s.value("token-file") and read_text(Path("/", k3s.value("token-file"))),
+    )
 
 
 def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -150,17 +260,33 @@ def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield _SHORT_FLAGS.get(name, name), value if equals else "true" if following.startswith("-") else following
 
 
-def _read_yaml(path: Path) -> Mapping[str, str]:
+def _read_yaml(path: Path, rank: Rank) -> Iterator[K3sSetting]:
+    """Yield the settings of a file's first document. A key may be repeated."""
     if not (text := read_text(path)):
-        return {}
+        return
     import yaml  # a dry run of install.sh may lack it
 
     try:
-        document = yaml.load(text, yaml.BaseLoader) or {}  # noqa: S506 - this loader makes only strings
+        document = next(yaml.compose_all(text, yaml.SafeLoader), None)
     except yaml.YAMLError as error:
         # The error's own text quotes the line, which may hold a token.
         mark = getattr(error, "problem_mark", None)
         raise StartRefused(reason=f"{path} is not valid YAML{f' (line {mark.line + 1})' if mark else ''}") from None
-    if not isinstance(document, dict):
+    if document is None or document.tag.endswith(":null"):
+        return
+    if not isinstance(document, yaml.MappingNode):
         raise StartRefused(reason=f"{path} must contain a mapping of k3s's settings")
-    return {_SHORT_FLAGS.get(key, str(key)): value for key, value in document.items() if isinstance(value, str)}
+    for key, node in document.value:
+        name, nodes = str(key.value).removesuffix("+"), node.value if isinstance(node, yaml.SequenceNode) else [node]
+        values = tuple(_scalar(one.tag, one.value) for one in nodes if isinstance(one, yaml.ScalarNode))
+        yield K3sSetting(_SHORT_FLAGS.get(name, name), values, str(path), rank, appends=name != key.value)
+
+
+def _scalar(tag: str, text: str) -> str:
+    """Return the text that k3s makes of a scalar, which it reads by the rules of YAML 1.1."""
+    if tag.endswith(":bool"):
+        return str(text.lower() in ("true", "yes", "on")).lower()
+    if tag.endswith(":int"):
+        with suppress(ValueError):
+            return str(int(text, 8 if text.isdecimal() and text[0] == "0" else 0))
+    return "" if tag.endswith(":null") else text.strip()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,16 +16,20 @@ from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer import restore
-from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, K3s, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, Program, read_record
 from dqlite_py.cli.installer.membership import accepts_connections, former_cluster_file, other_peer_urls
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, capture, carry_out, remove, run, say, write
+from dqlite_py.cli.installer.steps import Step, capture, carry_out, remove, run, write
 from dqlite_py.errors import StartRefused
 
 UNDO_COMMAND: Final = "dqlite-py service undo-migration"
+EFFECT: Final = f"stops k3s, keeps its containers running, and can be reversed with `{UNDO_COMMAND}`"
+UNFINISHED: Final = (
+    "The migration of k3s is unfinished. Complete it with `dqlite-py service install`, or reverse it with "
+    f"`{UNDO_COMMAND}`"
+)
 # The database file of a stopped etcd can lack its last writes, which clients may have seen.
 _REVISION_BUMP: Final = ("--bump-revision=1000000000", "--mark-compacted")
 _ETCD_FINALIZER: Final = "wrangler.cattle.io/managed-etcd-controller"
@@ -74,66 +77,18 @@ def unfinished_migration(layout: Layout) -> Migration | None:
     return migration if migration and not migration.is_finished else None
 
 
-def offer_migration(k3s: K3s, settings: Settings, request: Request) -> Migration | None:
-    """Return the migration that k3s needs, if any. Raises StartRefused if it is impossible or declined."""
-    source, imports = k3s.datastore, not settings.configured.value("server")
-    if source not in (Datastore.SQLITE, Datastore.ETCD):
-        return None
-    migration = Migration(source, k3s.server_directory / "db", imports)
-    found = f"k3s on this machine has data in {source.value}"
-    if obstacle := _find_obstacle(migration, settings):
-        raise StartRefused(reason=f"{found}, {obstacle}")
-    if request.migrate or request.is_dry_run:
-        return migration
-    effect = f"stops k3s, keeps its containers running, and can be reversed with `{UNDO_COMMAND}`"
-    if not sys.stdin.isatty():
-        raise StartRefused(reason=f"{found}. To migrate it, repeat the command with --migrate. That {effect}")
-    say(f"{found}. A migration {effect}.\nMigrate it now? [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise StartRefused(reason="the migration was declined, and nothing was changed")
-    return migration
-
-
-def _find_obstacle(migration: Migration, settings: Settings) -> str:
-    if settings.has_data:
-        return (
-            f"and {settings.layout.unit} has data of its own. A migration needs a new datastore; if that data is not "
-            "needed, delete it with `dqlite-py service uninstall --data`"
-        )
-    if migration.source is Datastore.SQLITE and not migration.imports:
-        return (
-            "so it is a separate Kubernetes cluster and cannot join another. Uninstall k3s first, or migrate it "
-            "with --cluster-init"
-        )
-    if settings.config_file or settings.flags.only("restore|initial-cluster"):
-        return "and a migration cannot be combined with --config-file, --restore or --initial-cluster"
-    if migration.source is Datastore.ETCD and migration.retired_etcd.exists():
-        return f"and {migration.retired_etcd} is left from an earlier migration; move it away"
-    return ""
-
-
 def with_imported_data(settings: Settings, migration: Migration) -> Settings:
     """Return the settings with which the server starts from the imported snapshot."""
-    if not migration.imports or settings.has_data:
-        return settings
     bump = _REVISION_BUMP if migration.source is Datastore.ETCD else ()
     flags = settings.flags.with_defaults(f"--restore={restore.snapshot_copy(settings.layout)}", *bump)
     return replace(settings, flags=flags)
 
 
-def preconditions(migration: Migration) -> Iterator[Step]:
-    """Yield the checks that precede any change."""
+def running_etcd_urls(migration: Migration) -> tuple[str, ...]:
+    """Return the other members of embedded etcd that run while this machine's data is not imported yet."""
     if migration.source is Datastore.ETCD and migration.imports and _has_etcd_data(migration.etcd):
-        yield Step("check that k3s is stopped on the other servers", partial(_require_stopped_peers, migration))
-
-
-def _require_stopped_peers(migration: Migration) -> None:
-    """Raise StartRefused if other etcd members run. With a quorum, they would go on as a second cluster."""
-    if running := [url for url in _other_etcd_urls(migration) if accepts_connections(url)]:
-        raise StartRefused(
-            reason=f"embedded etcd still runs at {', '.join(running)}. Run `systemctl stop k3s` on every other "
-            "server, and repeat this command"
-        )
+        return tuple(filter(accepts_connections, _other_etcd_urls(migration)))
+    return ()
 
 
 def _other_etcd_urls(migration: Migration) -> list[str]:
@@ -147,14 +102,16 @@ def _other_etcd_urls(migration: Migration) -> list[str]:
     return [url for member in members if member.get("name") != own_name for url in member["peerURLs"]]
 
 
-def move_data(migration: Migration, settings: Settings, program: Program, k3s: K3s) -> Iterator[Step]:
+def move_data(
+    migration: Migration, settings: Settings, program: Program, k3s: K3s, *, has_data: bool
+) -> Iterator[Step]:
     """Yield the steps that stop k3s and import its data. k3s's configuration must already be changed."""
     yield run("systemctl", "stop", K3S_UNIT)
     source = ["kine", str(migration.databases / "state.db")]
     if migration.source is Datastore.ETCD:
         yield _move_etcd(migration.etcd, migration.retired_etcd)
         source = ["etcd", "--skip-hash-check", str(migration.retired_etcd / "member/snap/db")]
-    if migration.imports and not settings.has_data:
+    if migration.imports and not has_data:
         yield Step(f"import {source[-1]}", partial(_import, migration, settings, program, k3s, source))
 
 
@@ -212,7 +169,9 @@ def undo_steps(migration: Migration, settings: Settings, k3s: K3s) -> Iterator[S
     yield Step(f"move the data in {settings.data_directory} into a subdirectory", aside)
     if is_etcd:
         yield _move_etcd(migration.retired_etcd, migration.etcd)
-    yield remove(k3s.drop_in, unit_drop_in(layout), former_cluster_file(settings), *restore.copies(layout))
+    yield remove(
+        k3s.drop_in, unit_drop_in(layout), former_cluster_file(settings), layout.join_marker, *restore.copies(layout)
+    )
     yield run("systemctl", "daemon-reload")
     # Embedded etcd becomes ready only when a majority of the servers is back.
     yield run("systemctl", "start", *["--no-block"] * is_etcd, K3S_UNIT)

@@ -1,148 +1,194 @@
-"""The steps of ``--k3s``: installing k3s if necessary, pointing it at the service, and starting it."""
+"""The steps that install k3s, point it at the service, and start it. Computing them is pure."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.request import urlopen
 
 from dqlite_py.cli.installer import k3s_migration
-from dqlite_py.cli.installer.arguments import Request
-from dqlite_py.cli.installer.credentials import K3S_TOKEN_SEPARATOR, stored_token
+from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.facts import Facts, K3sFacts
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import (
+    DATASTORE_KEYS,
     K3S_UNIT,
-    Datastore,
+    TOKEN_VARIABLE,
     K3s,
     bootstrap_key,
-    derived_secret,
-    read_k3s,
     secret_of,
     unit_drop_in,
 )
-from dqlite_py.cli.installer.k3s_migration import Migration
-from dqlite_py.cli.installer.layout import PROXY_PORT, PROXY_UNIT, Program, has_systemd, require_root
+from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of, recorded_form
+from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, PROXY_UNIT, Layout
+from dqlite_py.cli.installer.membership import accepts_connections
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, capture, execute, remove, run, say, write, write_file
-from dqlite_py.cli.service_unit import find_unit_file
-from dqlite_py.errors import StartRefused
+from dqlite_py.cli.installer.shared_settings import K3sState
+from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say, warn, write, write_file
+from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, virtual_ip_steps
+from dqlite_py.errors import DqliteError, StartRefused
+
+if TYPE_CHECKING:
+    from dqlite_py.cli.installer.k3s_state import DatastoreClient
 
 INSTALLER_URL: Final = "https://get.k3s.io"
 _DOWNLOAD_TIMEOUT_S: Final = 30.0
-_DATASTORE_KEYS: Final = ("datastore-endpoint", "datastore-cafile", "datastore-certfile", "datastore-keyfile")
+_ELECTION_WAIT_S: Final = 30.0
+_EXTENDED_LISTS: Final = ("disable", "tls-san")
 
 
-@dataclass(frozen=True, slots=True)
-class K3sSetup:
-    """The work that ``--k3s`` adds to an installation, in the order of its methods."""
+def script_copy(layout: Layout) -> Path:
+    """Return the copy of k3s's installer. It exists until that installer has completed."""
+    return layout.settings / "k3s-install.sh"
 
-    settings: Settings
-    program: Program
-    k3s: K3s
-    migration: Migration | None
-    installer: str  # the named copy of k3s's installer, if any
-    given_secret: str  # k3s's part of the join token, if any
 
-    @property
-    def _script(self) -> Path:
-        """The copy of k3s's installer. It exists until that installer has completed."""
-        return self.settings.layout.settings / "k3s-install.sh"
+def untried_flags_file(layout: Layout) -> Path:
+    """Return the file that holds INSTALL_K3S_EXEC until k3s has started with it."""
+    return layout.settings / "k3s-untried-flags"
 
-    def prepare(self) -> Iterator[Step]:
-        """Yield the steps that may fail without leaving a change behind."""
-        if self.migration:
-            yield from k3s_migration.preconditions(self.migration)
-        if self._must_install():
-            yield Step(f"copy {self.installer or INSTALLER_URL} to {self._script}", self._fetch_installer)
 
-    def configure(self) -> Iterator[Step]:
-        """Yield the steps that precede the start of the datastore."""
-        layout = self.settings.layout
-        if self.migration:
-            if not self.settings.has_data:  # the unit of an earlier run would create an empty cluster
-                yield from remove_units(layout)
-            yield self.migration.save(layout)
-        shown = "".join(f"\n    {line}" for line in self._drop_in("(hidden)").splitlines())
-        yield Step(f"write {self.k3s.drop_in}{shown}", self._write_drop_in)
-        units = f"{layout.unit} {PROXY_UNIT}"
-        yield write(unit_drop_in(layout), f"[Unit]\nWants={units}\nAfter={units}\n")
-        if self.migration:
-            yield run("systemctl", "daemon-reload")
-            yield from k3s_migration.move_data(self.migration, self.settings, self.program, self.k3s)
-        if self._must_install():
-            failure = "the installer of k3s failed; fix the cause that it names, and repeat the command"
-            environment = os.environ | {"INSTALL_K3S_SKIP_ENABLE": "true"}  # it must not start before the datastore
-            yield Step(f"run sh {self._script}", partial(execute, ["sh", str(self._script)], failure, environment))
-            yield remove(self._script)
+def local_client(settings: Settings, wait_s: float = _ELECTION_WAIT_S) -> DatastoreClient:
+    """Return a client of this machine's member. Raises DqliteError."""
+    from dqlite_py.cli.installer.k3s_state import own_client  # it needs installed packages
 
-    def start(self) -> Iterator[Step]:
-        """Yield the steps that start k3s on the running datastore, and verify that it uses it."""
-        yield Step("check that k3s's token fits the data in the datastore", self._require_fitting_secret)
-        yield run("systemctl", "enable", "--quiet", K3S_UNIT)
-        yield Step(f"run systemctl restart {K3S_UNIT}", _restart)
-        yield Step("check that k3s uses the datastore", self._require_bootstrapped)
-        if self.migration:
-            yield from k3s_migration.finish(self.migration, self.settings.layout, self.k3s)
+    return own_client(settings.layout, settings.local_url, wait_s)
 
-    def _must_install(self) -> bool:
-        return not self.k3s.program or self._script.exists()
 
-    def _fetch_installer(self) -> None:
-        write_file(self._script, os.fsdecode(Path(self.installer).read_bytes() if self.installer else _download()))
+def fetch_installer(facts: Facts) -> Step:
+    """Return the step that copies or downloads k3s's installer."""
+    source, script = facts.request.k3s_installer, script_copy(facts.settings.layout)
 
-    def _secret(self) -> str:
-        """Return k3s's token. The operator's configuration comes first, because k3s would use it."""
-        k3s = self.k3s
-        explicit = k3s.configured_secret() or secret_of(os.environ.get("K3S_TOKEN", ""))
-        known = explicit or k3s.stored_secret() or self.given_secret or secret_of(k3s.value("token"))
-        return known or derived_secret(stored_token(self.settings))
+    def apply() -> None:
+        write_file(script, os.fsdecode(Path(source).read_bytes() if source else _download()))
 
-    def _drop_in(self, secret: str) -> str:
-        directory = self.settings.layout.settings
-        local = self.settings.local_url.replace("//localhost:", "//127.0.0.1:")
-        files = (directory / name for name in ("ca.crt", "client.crt", "client.key"))
-        values = (f"{local},https://127.0.0.1:{PROXY_PORT}", *files)
-        lines = ["# `dqlite-py service install --k3s` replaces this file. Put your own settings into another one."]
-        lines += [f"{key}: {value}" for key, value in zip(_DATASTORE_KEYS, values, strict=True)]
-        if not self.k3s.configured_secret():
-            lines.append(f"token: {json.dumps(secret)}")
-        return "".join(f"{line}\n" for line in lines)
+    return Step(f"copy {source or INSTALLER_URL} to {script}", apply)
 
-    def _write_drop_in(self) -> None:
-        write_file(self.k3s.drop_in, self._drop_in(self._secret()), 0o600)
 
-    def _bootstrap_keys(self) -> set[str]:
-        directory = self.settings.layout.settings
-        words = [self.program.command, "sql", "etcd", "-m", "csv", f"--endpoints={self.settings.local_url}"]
-        words += [f"--cacert={directory}/ca.crt", f"--cert={directory}/client.crt", f"--key={directory}/client.key"]
-        query = "SELECT key FROM kv WHERE key GLOB '/bootstrap/*'"
-        return set(re.findall("/bootstrap/[0-9a-f]+", capture([*words, "-c", query], self.settings.environment)))
+def before_member(facts: Facts, local: K3sFacts, settings: Settings) -> Iterator[Step]:
+    """Yield the steps that precede the start of the member."""
+    layout, k3s, has_data = settings.layout, local.config, facts.service.has_data
+    if migration := migration_of(facts):
+        if not has_data:  # the unit of an earlier run would create an empty cluster
+            yield Step("remove the units of an earlier run", lambda: carry_out(remove_units(layout), is_dry_run=False))
+        yield migration.save(layout)
+        yield from _drop_ins(k3s, settings, {})
+        yield run("systemctl", "daemon-reload")
+        yield from k3s_migration.move_data(migration, settings, facts.program, k3s, has_data=has_data)
+    if local.must_install:
+        script = script_copy(layout)
+        failure = "the installer of k3s failed; fix the cause that it names, and repeat the command"
+        # k3s must not start before the datastore, and its installer would save a token that may be wrong.
+        environment = {key: value for key, value in facts.host.environment.items() if key != TOKEN_VARIABLE}
+        environment["INSTALL_K3S_SKIP_ENABLE"] = "true"
+        yield Step(f"run sh {script}", partial(execute, ["sh", str(script)], failure, environment))
+        note = partial(write_file, untried_flags_file(layout), environment.get("INSTALL_K3S_EXEC", ""), 0o600)
+        yield Step(f"write {untried_flags_file(layout)}", note)
+        yield remove(script)
 
-    def _require_fitting_secret(self) -> None:
-        keys = self._bootstrap_keys()
-        if bootstrap_key(self._secret()) in keys or not (keys or self.migration):
-            return
-        if self.migration:
-            raise StartRefused(
-                reason="the datastore does not hold the data of this machine's k3s cluster. Run "
-                f"`{k3s_migration.UNDO_COMMAND}`, and migrate the first server before the others"
-            )
-        raise StartRefused(
-            reason="the datastore holds a k3s cluster with another token. Repeat the command with the --token that "
-            "`dqlite-py service token` prints on a running server, or with that cluster's k3s token in K3S_TOKEN. "
-            "A token in k3s's own configuration takes precedence over both"
-        )
 
-    def _require_bootstrapped(self) -> None:
-        if bootstrap_key(self._secret()) not in self._bootstrap_keys():
-            raise StartRefused(reason="k3s runs, but has written nothing to this datastore; see `journalctl -u k3s`")
+def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> Iterator[Step]:
+    """Yield the steps that configure and start k3s on the running member, and verify that it uses the datastore."""
+    layout, state, virtual_ip = settings.layout, facts.cluster.k3s or K3sState(), choose_virtual_ip(facts)
+    if choices.record is not None and choices.record != state.record:
+        save = partial(_save_record, settings, choices.record, state)
+        yield Step("record k3s's shared settings in the datastore", save, partial(json.dumps, choices.record))
+    yield save_token(k3s, layout, "" if k3s.configured_secret() else choices.secret)
+    yield from _drop_ins(k3s, settings, {**choices.inherited, "tls-san": virtual_ip})
+    yield run("systemctl", "daemon-reload")
+    yield run("systemctl", "enable", "--quiet", K3S_UNIT)
+    yield Step(f"run systemctl restart {K3S_UNIT}", _restart)
+    yield Step("check that k3s uses the datastore", partial(_require_bootstrapped, settings, choices.secret))
+    yield remove(untried_flags_file(layout), layout.join_marker)
+    yield from _virtual_ip(facts, k3s) if virtual_ip else remove_virtual_ip(layout)
+    if migration := migration_of(facts):
+        yield from k3s_migration.finish(migration, layout, k3s)
+
+
+def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iterator[Step]:
+    """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
+    layout = settings.layout
+    yield _unit_drop_in(k3s, layout)
+    if (secret := secret_of(k3s.drop_in_value("token"))) and k3s.configured_secret() in ("", secret):
+        yield save_token(k3s, layout, secret)
+    if facts.host.is_systemd_running:
+        yield run("systemctl", "daemon-reload")
+    if k3s.virtual_ip and facts.host.keepalived:
+        yield from _virtual_ip(facts, k3s)
+    if may_run:
+        yield run("systemctl", "start", f"{ADDRESS_UNIT}.path")
+        record = partial(_record_if_missing, settings, k3s)
+        yield Step("record k3s's shared settings in the datastore, unless another server has", record)
+
+
+def _virtual_ip(facts: Facts, k3s: K3s) -> Iterator[Step]:
+    address, keepalived, layout = choose_virtual_ip(facts), facts.host.keepalived, facts.settings.layout
+    return virtual_ip_steps(
+        address, keepalived, layout, facts.program, api_url=k3s.api_url, k3s_server_directory=k3s.server_directory
+    )
+
+
+def _token_file(k3s: K3s, layout: Layout) -> Path:
+    return k3s.environment_file or layout.unit_directory / f"{K3S_UNIT}.env"
+
+
+def save_token(k3s: K3s, layout: Layout, secret: str) -> Step:
+    """Return the step that saves k3s's token as its own installer does, where every other source outranks it.
+
+    An empty ``secret`` removes the saved token.
+    """
+    path = _token_file(k3s, layout)
+
+    def apply() -> None:
+        store_variables(path, {TOKEN_VARIABLE: secret})
+        if k3s.drop_in_value("token"):  # 0.4.0 saved it there
+            write_file(k3s.drop_in, re.sub(r"(?m)^token:.*\n?", "", read_text(k3s.drop_in)), 0o600)
+
+    return Step(f"update {TOKEN_VARIABLE} in {path}", apply)
+
+
+def _drop_ins(k3s: K3s, settings: Settings, values: Mapping[str, str]) -> Iterator[Step]:
+    local = settings.local_url.replace("//localhost:", "//127.0.0.1:")
+    files = (settings.layout.settings / name for name in ("ca.crt", "client.crt", "client.key"))
+    datastore = zip(DATASTORE_KEYS, (f"{local},https://127.0.0.1:{PROXY_PORT}", *files), strict=True)
+    lines = ["# `dqlite-py service install --k3s` replaces this file. Put your own settings into another one."]
+    lines += [f"{key}: {value}" for key, value in datastore]
+    lines += [f"{key}{'+' * (key in _EXTENDED_LISTS)}: {json.dumps(value)}" for key, value in values.items() if value]
+    yield write(k3s.drop_in, "".join(f"{line}\n" for line in lines), 0o600)
+    yield _unit_drop_in(k3s, settings.layout)
+
+
+def _unit_drop_in(k3s: K3s, layout: Layout) -> Step:
+    units = f"{layout.unit} {PROXY_UNIT} {ADDRESS_UNIT}.path"
+    variables = "" if k3s.environment_file else f"\n[Service]\nEnvironmentFile=-{_token_file(k3s, layout)}\n"
+    return write(unit_drop_in(layout), f"[Unit]\nWants={units}\nAfter={units}\n{variables}")
+
+
+def _save_record(settings: Settings, record: Mapping[str, str], previous: K3sState) -> None:
+    local_client(settings).save_record(record, previous)
+
+
+def _record_if_missing(settings: Settings, k3s: K3s) -> None:
+    """An upgrade must not fail or wait because the member is stopped or has no quorum."""
+    if not (k3s.stored_secret() and accepts_connections(settings.local_url)):
+        return
+    try:
+        client = local_client(settings, wait_s=0)
+        if (state := client.read_state(is_serializable=True)).record is None:
+            client.save_record(recorded_form(k3s, k3s.virtual_ip), state)
+    except DqliteError as error:
+        warn(f"k3s's shared settings were not recorded: {error}. Run `dqlite-py service install` later")
+
+
+def _require_bootstrapped(settings: Settings, secret: str) -> None:
+    if bootstrap_key(secret) not in local_client(settings).read_state().bootstrap_keys:
+        raise StartRefused(reason="k3s runs, but has written nothing to this datastore; see `journalctl -u k3s`")
 
 
 def _restart() -> None:
@@ -160,73 +206,3 @@ def _download() -> bytes:
             reason=f"cannot download the installer of k3s from {INSTALLER_URL}: {error}. Copy it to this machine, and "
             "name it with --k3s-installer FILE"
         ) from None
-
-
-def plan_k3s(settings: Settings, program: Program, request: Request, given_secret: str) -> K3sSetup:
-    """Inspect this machine's k3s, and offer a migration if it needs one. Raises StartRefused."""
-    _require_suitable_service(settings)
-    if find_unit_file(K3S_UNIT):
-        require_root()  # even a dry run must read k3s's files
-    if request.k3s_installer and not os.path.isfile(request.k3s_installer):
-        raise StartRefused(reason=f"--k3s-installer: cannot read {request.k3s_installer}")
-    k3s = read_k3s()
-    _require_suitable_k3s(k3s, settings)
-    if k3s.program and request.k3s_installer:
-        say(f"{K3S_UNIT} exists, so {request.k3s_installer} runs only if an earlier run of it was interrupted.")
-    migration = k3s_migration.unfinished_migration(settings.layout)
-    if migration and migration.imports == bool(settings.configured.value("server")):
-        raise StartRefused(
-            reason=f"an unfinished migration was started with {'--cluster-init' if migration.imports else '--server'}; "
-            f"repeat that command, or run `{k3s_migration.UNDO_COMMAND}`"
-        )
-    migration = migration or k3s_migration.offer_migration(k3s, settings, request)
-    return K3sSetup(settings, program, k3s, migration, request.k3s_installer, given_secret)
-
-
-def _require_suitable_service(settings: Settings) -> None:
-    obstacles = {
-        "systemd": not has_systemd(),
-        "the default service, and cannot be combined with --instance": bool(settings.layout.instance),
-        "a server, and cannot be combined with --witness": settings.is_witness,
-        "a voter, and cannot be combined with --replica": settings.configured.is_on("replica"),
-        "the installer's certificates, and cannot be combined with http:// URLs, --cert-file or --auto-tls": (
-            not settings.signs_certificates
-        ),
-    }
-    for need, is_missing in obstacles.items():
-        if is_missing:
-            raise StartRefused(reason=f"--k3s needs {need}")
-
-
-def _require_suitable_k3s(k3s: K3s, settings: Settings) -> None:
-    if not k3s.program and (find_unit_file("k3s-agent.service") or os.environ.get("K3S_URL")):
-        raise StartRefused(
-            reason="--k3s sets up a k3s server, but this machine has k3s-agent.service or K3S_URL is set"
-        )
-    if not k3s.program and os.environ.get("INSTALL_K3S_NAME"):
-        raise StartRefused(reason=f"--k3s supports only the unit {K3S_UNIT}; unset INSTALL_K3S_NAME")
-    if not k3s.program and k3s.datastore in (Datastore.SQLITE, Datastore.ETCD):
-        raise StartRefused(
-            reason=f"{k3s.server_directory} holds the data of a k3s server, but there is no {K3S_UNIT}; install k3s "
-            "first, or move that directory away"
-        )
-    for name in ("disable-etcd", "disable-apiserver"):
-        if k3s.value(name).lower() == "true":
-            raise StartRefused(reason=f"k3s has the setting {name}, which works only with embedded etcd; remove it")
-    if k3s.datastore is Datastore.EXTERNAL and not k3s.uses(settings.layout, [settings.client_url]):
-        raise StartRefused(
-            reason="k3s on this machine uses another external datastore. Import that data as docs/migration.md "
-            "describes, remove datastore-endpoint from k3s's settings, and pass the snapshot with --restore"
-        )
-    for setting in k3s.settings:
-        if setting.name in _DATASTORE_KEYS and setting.overrides_drop_in:
-            raise StartRefused(reason=f"{setting.name} in {setting.origin} would override {k3s.drop_in}; remove it")
-
-
-def join_token(settings: Settings) -> str:
-    """Return the one token that a new machine needs. It includes k3s's token unless that is derived."""
-    token = stored_token(settings)
-    if settings.layout.instance or not (k3s := read_k3s()).uses(settings.layout, [settings.client_url]):
-        return token
-    secret = k3s.stored_secret() or k3s.configured_secret() or secret_of(k3s.value("token"))
-    return token if secret in ("", derived_secret(token)) else f"{token}{K3S_TOKEN_SEPARATOR}{secret}"

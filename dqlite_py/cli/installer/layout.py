@@ -22,6 +22,9 @@ PACKAGE_PREFIX: Final = Path("/usr/lib/dqlite-py")  # where the .deb and the .rp
 DEFAULT_CLIENT_PORT: Final = 2379
 PROXY_PORT: Final = 2378  # k3s itself uses 2381, 2382, 2399 and 2400
 PROXY_UNIT: Final = "dqlite-py.proxy.service"  # the dot keeps it apart from the units of instances
+ADDRESS_UNIT: Final = "dqlite-py.address"  # a path unit and its service
+INSTALLING_VARIABLE: Final = "INSTALL_DQLITE_PY_RUNNING"  # a command that sees it prints no next step
+UMASK: Final = 0o022  # the service's user must be able to read what root creates
 _INSTANCE_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,19}[a-z0-9])?")  # a user name has at most 32 characters
 _ETC: Final = Path("/etc")
 _RECORD_FILE: Final = "service.json"
@@ -79,10 +82,10 @@ class Layout:
         commands = os.environ.get("INSTALL_DQLITE_PY_BIN_DIR") or record.get("commands", usual.command_directory)
         return cls(instance, Path(units).absolute(), Path(commands).absolute(), record.get("port"))
 
-    def record(self, port: int) -> str:
+    def record(self, port: int, address: str) -> str:
         """Return the content of ``record_file``."""
         fields = {"units": str(self.unit_directory), "commands": str(self.command_directory), "port": port}
-        return json.dumps(fields) + "\n"
+        return json.dumps(fields | {"address": address}) + "\n"
 
     @property
     def name(self) -> str:
@@ -145,6 +148,11 @@ class Layout:
         return self.settings / "reinstall"
 
     @property
+    def join_marker(self) -> Path:
+        """A file that exists from the first start of a joining server until its installation is complete."""
+        return self.settings / "joining"
+
+    @property
     def defaults_file(self) -> Path:
         """The shell code that ``wrapper`` and the packages' /usr/bin/dqlite-py read."""
         return self.settings / "defaults.sh"
@@ -196,6 +204,7 @@ def exclusive(layout: Layout) -> Iterator[int]:
     StartRefused if the lock is taken or the user is not root.
     """
     require_root()
+    os.umask(UMASK)
     layout.settings.mkdir(0o755, exist_ok=True)
     with open(os.open(layout.settings / "lock", os.O_CREAT | os.O_RDONLY, 0o600)) as file:
         try:

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Final
 
 from dqlite_py.cli.installer.departure import Departure, Member, Membership, decide
 from dqlite_py.cli.installer.flags import read_text
-from dqlite_py.cli.installer.k3s import unit_drop_in
-from dqlite_py.cli.installer.layout import Layout, Program, exclusive
-from dqlite_py.cli.installer.operations import (
+from dqlite_py.cli.installer.installed import (
     installed_settings,
     is_installed,
     not_installed,
     readable_flags,
     with_actual_unit,
 )
+from dqlite_py.cli.installer.k3s import unit_drop_in
+from dqlite_py.cli.installer.layout import Layout, Program, exclusive
 from dqlite_py.cli.installer.removal import removal_steps
 from dqlite_py.cli.installer.steps import carry_out, execute, remove, say, warn, write
 from dqlite_py.errors import DqliteError
@@ -75,7 +75,7 @@ def _depart(layout: Layout, *, with_data: bool, is_dry_run: bool) -> Departure:
         with own_cluster(settings) as cluster:
             departure = decide(cluster.read(), with_data=with_data)
             if departure.removals and not is_dry_run:
-                return _leave(cluster, departure, layout)
+                return leave(cluster, departure, layout)
     except (DqliteError, OSError, ClickException) as error:
         warn(str(error))
         return decide(Membership(0, ()), with_data=with_data)
@@ -86,7 +86,7 @@ def _depart(layout: Layout, *, with_data: bool, is_dry_run: bool) -> Departure:
     return departure
 
 
-def _leave(cluster: OwnCluster, departure: Departure, layout: Layout) -> Departure:
+def leave(cluster: OwnCluster, departure: Departure, layout: Layout) -> Departure:
     """Carry out the removals, and return the decision for the state that results.
 
     A failed call may have taken effect, so the member list is read before each attempt.

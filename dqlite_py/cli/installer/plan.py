@@ -1,136 +1,152 @@
-"""The plan of an installation: every check that needs no change first, and then the list of steps."""
+"""The steps of an installation. Computing them is a pure function of the facts."""
 
 from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from dqlite_py.cli.installer import credentials, k3s_migration, membership, restore, units
-from dqlite_py.cli.installer.dependencies import missing_extras
-from dqlite_py.cli.installer.flags import Flags, read_text
+from dqlite_py.cli.installer import credentials, k3s_migration, k3s_setup, restore, units
+from dqlite_py.cli.installer.choices import Activation, Choices, choose
+from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
+from dqlite_py.cli.installer.etcd_settings import s3_ca_file
+from dqlite_py.cli.installer.facts import Command, Contact, Facts
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, read_text
 from dqlite_py.cli.installer.help_files import write_help
-from dqlite_py.cli.installer.k3s import unit_drop_in
-from dqlite_py.cli.installer.k3s_setup import K3sSetup
-from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program, has_systemd
+from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
+from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program
 from dqlite_py.cli.installer.paths import prepare_paths, server_paths
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, capture, delete, execute, run, say, warn, write
+from dqlite_py.cli.installer.steps import Step, capture, delete, execute, remove, run, say, warn, write, write_file
 from dqlite_py.errors import StartRefused
 
-
-class Activation(Enum):
-    """The state in which an installation leaves the service."""
-
-    NONE = auto()  # it is neither enabled nor started
-    ENABLE = auto()
-    START = auto()  # it is enabled and restarted
-    KEEP = auto()  # it is restarted only if it runs
+PACKAGE_READY_TIMEOUT_S: Final = 60.0  # a package manager must not wait for a quorum
 
 
 @dataclass(frozen=True, slots=True)
-class Installation:
-    """The validated input of a plan."""
+class Plan:
+    """The steps up to the start of the member."""
 
-    settings: Settings
-    program: Program
-    activation: Activation
-    previous: Flags  # the saved flags before this run
-    token: str = ""  # the given secret, if any
-    is_upgrade: bool = False  # no flags were given
-    is_asked_to_join: bool = False
-    with_regexp: bool = False
-    ready_timeout_s: float | None = None  # after it, a service that is not ready is only a warning
-    k3s: K3sSetup | None = None
+    preparation: list[Step]  # they end with the checks that need the service's user, and are reverted if one fails
+    activation: list[Step]
+    is_join: bool  # the member is withdrawn if the activation or the completion fails
 
 
-_JOIN_FLAGS: Final = "server|config-file"
+def plan(facts: Facts, choices: Choices) -> Plan:
+    """Return the plan for facts that have passed the checks."""
+    settings, copy_steps = restore.use_copies(choices.settings, facts.program, facts.host.directories)
+    choices = replace(choices, settings=settings)
+    is_new = not facts.service.has_data or (facts.service.is_joining and facts.is_asked_to_join)
+    starts = facts.command is Command.INSTALL and choices.activation is Activation.START and facts.host.has_systemd
+    # If no server responds, the service keeps trying, so that machines can be installed in any order.
+    has_server = bool(settings.configured.value("server")) and facts.cluster.contact is not Contact.UNREACHABLE
+    is_join = is_new and starts and has_server
+    marker = [write(settings.layout.join_marker, "")] if is_join else []
+    return Plan([*_preparation(facts, choices, copy_steps)], [*marker, *_activation(facts, choices)], is_join)
 
 
-def plan(installation: Installation) -> list[Step]:
-    """Return the steps of an installation. Changes nothing. Raises StartRefused.
-
-    The service's flags and unit change only after all checks have passed.
-    """
-    program, k3s = installation.program, installation.k3s
-    settings, copy_steps = restore.use_copies(installation.settings, program)
-    layout = settings.layout
-    steps = [*_preconditions(installation), *(k3s.prepare() if k3s else ())]
-    steps += missing_extras(settings, program, with_regexp=installation.with_regexp)
-    steps.append(
-        Step(f"create the user {layout.name} and {layout.state}", partial(credentials.create_user, layout, program))
-    )
-    steps += credentials.credential_steps(settings, installation.token)
-    steps += [*copy_steps, credentials.environment_step(settings)]
-    if has_systemd():
-        prepare = partial(prepare_paths, server_paths(settings), layout.name, is_upgrade=installation.is_upgrade)
-        steps.append(Step(f"create the server's directories, and check that {layout.name} can use all paths", prepare))
-    steps.append(Step("check the settings with `dqlite-py server --check-config`", partial(_check, settings, program)))
-    steps.append(write(layout.record_file, layout.record(settings.port)))
-    steps.append(write(layout.flags_file, settings.saved.as_text()))
-    steps.append(write(layout.defaults_file, units.defaults_script(settings)))
-    steps.append(write(layout.wrapper, units.wrapper_script(layout, program), 0o755))
-    steps.append(write(layout.uninstaller, units.uninstaller_script(layout, program), 0o755))
-    if k3s:
-        steps += k3s.configure()
-        settings = k3s_migration.with_imported_data(settings, k3s.migration) if k3s.migration else settings
-    if has_systemd():
-        steps += _service_steps(replace(installation, settings=settings))
-    return [*steps, *write_help(layout, program)]
+def completion(facts: Facts, choices: Choices, k3s_choices: K3sChoices | None) -> list[Step]:
+    """Return the steps after the start of the member. ``facts`` now include what only a running member can tell."""
+    settings, layout, k3s = choices.settings, choices.settings.layout, facts.k3s.config if facts.k3s else None
+    steps: list[Step] = []
+    if k3s and k3s_choices:
+        if (final := choose(facts).settings).flags.only("exclude-addresses") != settings.flags.only(
+            "exclude-addresses"
+        ):
+            if not final.flags.is_on("auto-restore"):
+                final = replace(final, flags=final.flags.without(RESTORE_FLAGS))
+            steps += _service_steps(facts, final, choices.activation)  # the virtual IP came from restored data
+        steps += k3s_setup.start(facts, k3s, settings, k3s_choices)
+    elif k3s and k3s.program and k3s.uses(layout, [settings.client_url]):
+        steps += k3s_setup.update(
+            facts, k3s, settings, may_run=choices.activation in (Activation.START, Activation.KEEP)
+        )
+    steps.append(remove(layout.join_marker, layout.reinstall_marker))
+    return [*steps, *write_help(layout, facts.program, facts.host.shells)]
 
 
-def _preconditions(installation: Installation) -> Iterator[Step]:
-    settings, previous = installation.settings, installation.previous
-    if not (installation.is_asked_to_join and settings.has_data):
-        return
-    if settings.configured.value("server"):
-        yield _membership_step(installation, may_be_down=previous.only(_JOIN_FLAGS) == settings.saved.only(_JOIN_FLAGS))
-    elif previous.is_on("cluster-init") and settings.layout.record_file.exists():  # older servers record no peers
-        check = partial(membership.require_listed_peers, settings)
-        yield Step("check that --initial-cluster lists this server's cluster", check)
+def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iterator[Step]:
+    settings, program, host, service = choices.settings, facts.program, facts.host, facts.service
+    layout, token = settings.layout, credentials.split_token(facts.request.token)[0]
+    if facts.k3s and facts.k3s.must_install and facts.sets_up_k3s:
+        yield k3s_setup.fetch_installer(facts)
+    with_regexp = facts.command is Command.INSTALL and not host.is_bundle
+    for extra in missing_extras(settings, host.optional_modules, with_regexp=with_regexp):
+        yield install_extra(program, extra, host.environment)
+    yield Step(f"create the user {layout.name} and {layout.state}", partial(credentials.create_user, layout, program))
+    if service.has_data and service.token and (token or not service.has_token_file):
+        token = service.first_token if token == service.first_token != "" else service.token
+    yield from credentials.credential_steps(settings, token, has_token=service.has_token_file)
+    yield from copy_steps
+    if choices.translation.s3_ca:
+        yield write(s3_ca_file(layout), choices.translation.s3_ca)
+    yield credentials.environment_step(settings, choices.variables)
+    if host.has_systemd:
+        is_upgrade = facts.command is not Command.SET and not facts.request.flags
+        yield Step(
+            f"create the server's directories, and check that {layout.name} can use all paths",
+            lambda: prepare_paths(server_paths(settings), layout.name, is_upgrade=is_upgrade),
+        )
+    check = partial(_check, settings, program, choices.variables)
+    yield Step("check the settings with `dqlite-py server --check-config`", check)
 
 
-def _membership_step(installation: Installation, *, may_be_down: bool) -> Step:
-    settings = installation.settings
-    check = partial(membership.require_member, settings, installation.token, may_be_down=may_be_down)
-    return Step(f"check that this server is a member of the cluster at {settings.configured.value('server')}", check)
-
-
-def _check(settings: Settings, program: Program) -> None:
+def _check(settings: Settings, program: Program, variables: Mapping[str, str]) -> None:
     os.chdir(settings.layout.state)  # relative paths must resolve as they do for the service
-    capture([program.command, "server", "--check-config", *settings.command_line], settings.environment)
+    capture(
+        [program.command, "server", "--check-config", *settings.command_line], {**settings.environment, **variables}
+    )
 
 
-def _service_steps(installation: Installation) -> Iterator[Step]:
-    settings, program, activation = installation.settings, installation.program, installation.activation
-    layout, k3s = settings.layout, installation.k3s
-    yield write(layout.unit_file, partial(units.server_unit, settings, program))
-    has_proxy = not layout.instance and (k3s is not None or unit_drop_in(layout).exists())
-    proxy_file, proxy_unit = layout.unit_directory / PROXY_UNIT, units.proxy_unit(settings, program)
-    is_proxy_outdated = has_proxy and read_text(proxy_file) not in ("", proxy_unit)
-    if has_proxy:
-        yield write(proxy_file, proxy_unit)
+def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
+    settings, layout, program = choices.settings, choices.settings.layout, facts.program
+    yield write(layout.record_file, layout.record(settings.port, settings.address))
+    yield write(layout.flags_file, settings.saved.as_text())
+    yield write(layout.defaults_file, units.defaults_script(settings))
+    yield write(layout.wrapper, units.wrapper_script(layout, program), 0o755)
+    yield write(layout.uninstaller, units.uninstaller_script(layout, program), 0o755)
+    if facts.k3s and facts.sets_up_k3s:
+        yield from k3s_setup.before_member(facts, facts.k3s, settings)
+    if (migration := migration_of(facts)) and migration.imports and not facts.service.has_data:
+        settings = k3s_migration.with_imported_data(settings, migration)
+    if facts.host.has_systemd:
+        yield from _service_steps(facts, settings, choices.activation)
+
+
+def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> Iterator[Step]:
+    layout, may_run = settings.layout, activation in (Activation.START, Activation.KEEP)
+    yield write(layout.unit_file, partial(units.server_unit, settings, facts.program))
+    if has_k3s := facts.sets_up_k3s or facts.service.has_k3s:
+        yield from (write(layout.unit_directory / name, text) for name, text in units.address_units(settings).items())
+        yield _proxy_step(settings, facts.program, may_run=may_run)
     yield run("systemctl", "daemon-reload")
     if activation in (Activation.ENABLE, Activation.START):
         yield run("systemctl", "enable", "--quiet", layout.unit)
-    if activation not in (Activation.START, Activation.KEEP):
+    if not may_run:
         return
-    # Otherwise the proxy keeps running, because k3s needs it while the server restarts.
-    if is_proxy_outdated:
-        yield run("systemctl", "try-restart", PROXY_UNIT)
-    if has_proxy and activation is Activation.START:
+    if has_k3s and activation is Activation.START:
         yield run("systemctl", "start", PROXY_UNIT)
     verb = "restart" if activation is Activation.START else "try-restart"
-    yield Step(f"run systemctl {verb} {layout.unit}", partial(_restart, layout, verb, installation.ready_timeout_s))
-    if activation is Activation.START and installation.is_asked_to_join and settings.configured.value("server"):
-        yield _membership_step(installation, may_be_down=True)
+    timeout_s = PACKAGE_READY_TIMEOUT_S if facts.command is Command.UPGRADE else None
+    yield Step(f"run systemctl {verb} {layout.unit}", partial(_restart, layout, verb, timeout_s))
     yield Step("remove the copies of a backup that the server has restored", partial(_remove_copies, settings))
-    if k3s:
-        yield from k3s.start()
+
+
+def _proxy_step(settings: Settings, program: Program, *, may_run: bool) -> Step:
+    """An unchanged proxy keeps running, because k3s needs it while the server restarts."""
+    path, render = settings.layout.unit_directory / PROXY_UNIT, partial(units.proxy_unit, settings, program)
+
+    def apply() -> None:
+        is_outdated = read_text(path) not in ("", render())
+        write_file(path, render())
+        if is_outdated and may_run:
+            execute(["systemctl", "daemon-reload"])
+            execute(["systemctl", "try-restart", PROXY_UNIT])
+
+    return Step(f"write {path}", apply, render)
 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
@@ -143,8 +159,8 @@ def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
         warn(f"{layout.unit} is not ready after {timeout_s:.0f} s, and keeps starting; it may be waiting for a quorum")
     except StartRefused:
         raise StartRefused(
-            reason=f"{layout.unit} failed to start; see '{journal}' for the cause. systemd keeps retrying until "
-            "you repeat this command with other flags, or stop the unit"
+            reason=f"{layout.unit} failed to start; see '{journal}' for the cause. While the unit is installed, "
+            "systemd keeps retrying"
         ) from None
 
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer.layout import Layout, Program
+from dqlite_py.cli.installer.layout import INSTALLING_VARIABLE, Layout, Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, delete, execute
-from dqlite_py.errors import StartRefused
 
 _SQLITE_MAGIC: Final = b"SQLite format 3"
 
@@ -32,23 +32,19 @@ def copies(layout: Layout) -> tuple[Path, Path, Path]:
 
 
 def local_sources(settings: Settings) -> dict[str, str]:
-    """Return the paths that must be copied, by the name of their flag. Raises StartRefused if one is unreadable."""
+    """Return the paths that must be copied, by the name of their flag."""
     if settings.configured.is_on("auto-restore"):  # it needs its key at later starts too
         return {}
     given = {name: settings.command_line.value(name) for name in ("restore-identity", "restore")}
-    sources = {name: path for name, path in given.items() if path and not path.lower().startswith("s3://")}
-    for name, path in sources.items():
-        if not os.access(path, os.R_OK):
-            raise StartRefused(reason=f"--{name}: cannot read {path}")
-    return sources
+    return {name: path for name, path in given.items() if path and not path.lower().startswith("s3://")}
 
 
-def use_copies(settings: Settings, program: Program) -> tuple[Settings, list[Step]]:
-    """Return the settings with the paths of the copies, and the steps that make them. Raises StartRefused."""
+def use_copies(settings: Settings, program: Program, directories: Collection[str]) -> tuple[Settings, list[Step]]:
+    """Return the settings with the paths of the copies, and the steps that make them. This function is pure."""
     file, directory, key = copies(settings.layout)
     flags, steps = settings.flags, []
     for name, source in local_sources(settings).items():
-        copy = key if name == "restore-identity" else directory if os.path.isdir(source) else file
+        copy = key if name == "restore-identity" else directory if source in directories else file
         flags = flags.without(name).plus([f"--{name}={copy}"])
         steps.append(Step(f"copy {source} to {copy}", partial(_copy, source, copy, settings.layout, program)))
     return replace(settings, flags=flags), steps
@@ -58,7 +54,8 @@ def import_snapshot(layout: Layout, program: Program, *source: str) -> None:
     """Run ``dqlite-py import`` with the arguments ``source``, and give the snapshot to the service."""
     copy = snapshot_copy(layout)
     delete(copy)
-    execute([program.command, "import", *source, str(copy)], f"cannot import {source[-1]}; see the error above")
+    failure = f"cannot import {source[-1]}; see the error above"
+    execute([program.command, "import", *source, str(copy)], failure, os.environ | {INSTALLING_VARIABLE: "true"})
     shutil.chown(copy, layout.name)
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
-import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,11 +19,9 @@ from dqlite_py.cli.service_unit import parse_environment
 from dqlite_py.cluster.ca_names import is_managed
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, load
 from dqlite_py.config.data_directory import has_member_data
-from dqlite_py.config.loading import local_address_towards
 from dqlite_py.errors import StartRefused
 
 INSTANCE_PORT_STEP: Final = 100
-_ANY_REMOTE_URL: Final = "http://192.0.2.1:9"  # reserved for documentation; it selects the default route
 _PREFIXES: Final = (ENV_PREFIX, ETCD_ENV_PREFIX)
 
 
@@ -37,9 +34,10 @@ class Settings:
     flags: Flags  # the server's settings: its complete flags, or the content of its configuration file
     variables: Mapping[str, str]  # the content of the environment file
     config_file: str = ""
-    address: str = ""  # empty if a configuration file makes it unnecessary
+    address: str = ""  # empty before it is chosen, and if a configuration file makes it unnecessary
     port: int = DEFAULT_CLIENT_PORT  # the default client port; the peer and metrics ports follow it
     signs_certificates: bool = False
+    host_name: str = ""
 
     @property
     def configured(self) -> Flags:
@@ -63,7 +61,7 @@ class Settings:
 
     @property
     def has_data(self) -> bool:
-        """Whether the server has become a member of a cluster."""
+        """Whether the server has become a member of a cluster by now. This reads the disk."""
         return has_member_data(str(self.data_directory))
 
     @property
@@ -83,6 +81,12 @@ class Settings:
         return any(place.lower().startswith("s3://") for place in places)
 
     @property
+    def listed_peer_urls(self) -> list[str]:
+        """The other servers' URLs in ``--initial-cluster``."""
+        entries = (entry.partition("=") for entry in self.configured.items("initial-cluster"))
+        return [url for name, _, url in entries if name != self.configured.value("name")]
+
+    @property
     def client_url(self) -> str:
         """The URL at which other machines reach this server."""
         return [*self.flags.items("advertise-client-urls"), self.url("https", self.port)][0]
@@ -97,22 +101,30 @@ class Settings:
 
     def url(self, scheme: str, port: int) -> str:
         """Return a URL with this machine's address."""
-        return f"{scheme}://[{self.address}]:{port}" if ":" in self.address else f"{scheme}://{self.address}:{port}"
+        host = self.address or self.host_name
+        return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
 def resolve(layout: Layout, saved: Flags, address: str = "") -> Settings:
-    """Return the settings that result from the operator's flags.
+    """Return the settings that result from the operator's flags and the files that belong to them.
 
-    ``address`` is used instead of a detected one. Raises StartRefused and InvalidSetting.
+    ``address`` applies unless the flags have one. Raises StartRefused and InvalidSetting.
     """
     variables = read_variables(layout)
     config_file = _as_flags(variables).plus(saved).value("config-file")
     flags = _read_config_file(config_file) if config_file else saved.without(CERTIFICATE_FLAGS)
     settings = Settings(layout, saved, flags, variables, config_file, port=_choose_port(layout, flags))
-    settings = replace(settings, signs_certificates=_signs_certificates(settings))
-    if settings.signs_certificates or not config_file:
-        settings = replace(settings, address=saved.value("address") or address or _detect_address(flags))
-    return settings if config_file else replace(settings, flags=_with_defaults(settings))
+    settings = replace(settings, signs_certificates=_signs_certificates(settings), host_name=socket.gethostname())
+    return revised(settings, saved, saved.value("address") or address)
+
+
+def revised(settings: Settings, saved: Flags, address: str, unsaved: Sequence[str] = ()) -> Settings:
+    """Return the settings with other flags and another address. Only the unit gets ``unsaved``. This is pure."""
+    settings = replace(settings, saved=saved, address=address)
+    if settings.config_file:
+        return settings
+    own = saved.without(CERTIFICATE_FLAGS).with_defaults(*unsaved)
+    return replace(settings, flags=_with_defaults(replace(settings, flags=own)))
 
 
 def read_variables(layout: Layout) -> dict[str, str]:
@@ -190,24 +202,13 @@ def _signs_certificates(settings: Settings) -> bool:
     return is_ours or not (directory / "server.crt").exists()
 
 
-def _detect_address(flags: Flags) -> str:
-    """Return this machine's source address towards the cluster, or of the default route. No packet is sent."""
-    if address := local_address_towards(flags.items("server") or [_ANY_REMOTE_URL]):
-        return address
-    with suppress(FileNotFoundError):
-        listed = subprocess.run(["hostname", "-I"], capture_output=True, text=True, check=False)  # noqa: S607
-        for address in listed.stdout.split():
-            return address
-    raise StartRefused(reason="cannot detect this machine's address; pass it with --address")
-
-
 def _with_defaults(settings: Settings) -> Flags:
     flags, layout = settings.flags, settings.layout
     client = "http" if _is_plaintext(flags) else "https"
     peer = "https" if flags.only("peer-cert-file|peer-auto-tls") else client
     everywhere = "[::]" if ":" in settings.address else "0.0.0.0"  # noqa: S104
     client_port, peer_port = settings.port, settings.port + 1
-    defaults = [f"--name={socket.gethostname()}"]
+    defaults = [f"--name={settings.host_name}"]
     if layout.instance:
         client_port = [*_ports(flags, "listen-client-urls"), client_port][0]
         peer_port = [*_ports(flags, "listen-peer-urls"), peer_port][0]
@@ -215,7 +216,10 @@ def _with_defaults(settings: Settings) -> Flags:
     if not settings.is_witness:
         defaults.append(f"--listen-client-urls={client}://{everywhere}:{client_port}")
         defaults.append(f"--advertise-client-urls={settings.url(client, client_port)}")
-    if not flags.only("initial-cluster"):  # that flag already has the peer URLs
+    entries = dict(entry.partition("=")[::2] for entry in flags.items("initial-cluster"))
+    if own := re.fullmatch(r"(\w+)://.*:(\d+)/?", entries.get(flags.value("name") or settings.host_name, "")):
+        peer, peer_port = own[1], int(own[2])
+    if not flags.only("initial-cluster") or flags.is_on("follow-address"):  # a move outdates the listed URL
         defaults.append(f"--listen-peer-urls={peer}://{everywhere}:{peer_port}")
         defaults.append(f"--initial-advertise-peer-urls={settings.url(peer, peer_port)}")
     defaults.append("--watch-progress-notify-interval=5s")  # kube-apiserver's watch caches need this

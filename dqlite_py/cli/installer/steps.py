@@ -13,24 +13,27 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dqlite_py.cli.installer.layout import UMASK
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.disk import atomic_write
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One change or check. A dry run prints ``description`` and does not call ``apply``."""
+    """One change or check. Creating a step reads and changes nothing."""
 
     description: str
     apply: Callable[[], object]
+    details: Callable[[], str] = str  # a dry run prints them below the description
 
 
 def carry_out(plan: Iterable[Step], *, is_dry_run: bool) -> None:
     """Apply the steps in order, or only print them. Raises StartRefused at the first failure."""
-    os.umask(0o022)  # the service's user must be able to read what root creates
+    os.umask(UMASK)
     for step in plan:
         if is_dry_run:
-            say(f"+ {step.description}")
+            details = textwrap.indent(step.details(), "    ", lambda _: True)
+            say(f"+ {step.description}\n{details}".removesuffix("\n"))
             continue
         try:
             step.apply()
@@ -95,13 +98,12 @@ def write_file(path: Path, text: str, mode: int = 0o644, owner: str = "") -> Non
 
 
 def write(path: Path, content: str | Callable[[], str], mode: int = 0o644) -> Step:
-    """Return the step that writes a file. Pass a function if the content depends on earlier steps."""
+    """Return the step that writes a file. Pass a function if the content depends on the machine."""
 
     def render() -> str:
         return content if isinstance(content, str) else content()
 
-    shown = textwrap.indent(render(), "    ", lambda _: True).removesuffix("\n")
-    return Step(f"write {path}\n{shown}", lambda: write_file(path, render(), mode))
+    return Step(f"write {path}", lambda: write_file(path, render(), mode), render)
 
 
 def delete(*paths: Path) -> None:

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
-from dqlite_py.cli.installer.layout import PROXY_PORT, Layout, Program
+from dqlite_py.cli.installer.k3s import K3S_UNIT
+from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, Layout, Program
 from dqlite_py.cli.installer.paths import ServerPaths, resolved, server_paths
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
+from dqlite_py.config.data_directory import ADDRESS_FILE
 
 _HOMES: Final = ("/home", "/root", "/run/user")
 _TEMPORARY: Final = ("/tmp", "/var/tmp")  # noqa: S108
@@ -50,29 +52,31 @@ _BACKOFF_SCRIPT: Final = (
 )
 
 
-def _quoted(word: object) -> str:
+def unit_word(word: object) -> str:
+    """Return a value quoted for a unit file."""
     text = re.sub(r'[\\"]', r"\\\g<0>", str(word)).replace("%", "%%")
     return text if re.fullmatch(r"[A-Za-z0-9_.,:=@%+/-]*", text) else f'"{text}"'
 
 
-def _argument(word: object) -> str:
-    return _quoted(word).replace("$", "$$")
+def unit_argument(word: object) -> str:
+    """Return an argument quoted for a unit's command line, in which systemd expands variables."""
+    return unit_word(word).replace("$", "$$")
 
 
 def _directives(name: str, values: Iterable[object]) -> list[str]:
-    return [f"{name}={_quoted(value)}" for value in values]
+    return [f"{name}={unit_word(value)}" for value in values]
 
 
 def command_line(settings: Settings, program: Program) -> str:
     """Return the server's command line for a unit, with one flag per line."""
-    return " \\\n    ".join([f"{_quoted(program.command)} server", *map(_argument, settings.command_line)])
+    return " \\\n    ".join([f"{unit_word(program.command)} server", *map(unit_argument, settings.command_line)])
 
 
 def resume_command(layout: Layout, program: Program) -> str:
     """Return the command that must replace placeholder certificates before a start; "" if there are none."""
     if not os.path.exists(layout.settings / CERTIFICATES_PENDING_FILE):
         return ""
-    return f"{_quoted(program.python)} -I -m dqlite_py.cli.provision --resume {layout.settings}"
+    return f"{unit_word(program.python)} -I -m dqlite_py.cli.provision --resume {layout.settings}"
 
 
 def _backoff(layout: Layout) -> str:
@@ -99,7 +103,7 @@ def server_unit(settings: Settings, program: Program) -> str:
 Description=Replicated SQLite that serves the etcd v3 API{f" (instance {layout.instance})" if layout.instance else ""}
 Wants=network-online.target
 After=network-online.target
-RequiresMountsFor={_quoted(resolved(paths.data))}
+RequiresMountsFor={unit_word(resolved(paths.data))}
 StartLimitIntervalSec=0
 
 [Service]
@@ -135,7 +139,7 @@ Description=Failover proxy from k3s to the members of dqlite-py
 StartLimitIntervalSec=0
 
 [Service]
-ExecStart={_quoted(program.python)} -I -m dqlite_py.cli.installer.proxy {" ".join(map(_argument, arguments))}
+ExecStart={unit_word(program.python)} -I -m dqlite_py.cli.installer.proxy {" ".join(map(unit_argument, arguments))}
 Restart=always
 RestartSec=1
 LimitNOFILE=65536
@@ -145,6 +149,17 @@ User={layout.name}
 CapabilityBoundingSet=
 {_RESTRICTIONS}
 """
+
+
+def address_units(settings: Settings) -> dict[str, str]:
+    """Return the units that restart k3s when the member moves, by name. k3s detects its address only at its start."""
+    description = "[Unit]\nDescription=Restart of k3s after a change of this machine's address\nStartLimitIntervalSec=0"
+    file = str(settings.data_directory / ADDRESS_FILE).replace("%", "%%")
+    restart = f"Type=oneshot\nExecStart=systemctl try-restart --no-block {K3S_UNIT}"
+    return {
+        f"{ADDRESS_UNIT}.service": f"{description}\nConditionPathExists={file}\n\n[Service]\n{restart}\n",
+        f"{ADDRESS_UNIT}.path": f"{description}\n\n[Path]\nPathChanged={file}\n",
+    }
 
 
 def _is_below(paths: Iterable[Path], tops: Iterable[str]) -> bool:

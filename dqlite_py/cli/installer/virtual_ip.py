@@ -17,7 +17,7 @@ from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIR
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, run, warn, write
-from dqlite_py.cli.installer.units import _argument, _quoted
+from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.interfaces import Network
@@ -129,7 +129,7 @@ After=network.target {K3S_UNIT}
 StartLimitIntervalSec=0
 
 [Service]
-ExecStart={_quoted(program.python)} -I -m dqlite_py.cli.installer.keepalived {" ".join(map(_argument, arguments))}
+ExecStart={unit_word(program.python)} -I -m dqlite_py.cli.installer.keepalived {" ".join(map(unit_argument, arguments))}
 # A killed keepalived cannot release the address itself.
 ExecStopPost=/bin/sh -c '[ ! -e /sys/class/net/{DEVICE} ] || ip link delete {DEVICE}'
 Restart=always

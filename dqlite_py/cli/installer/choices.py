@@ -1,0 +1,151 @@
+"""The settings that an installation chooses from the facts. This module is pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+from urllib.parse import urlsplit
+
+from dqlite_py.cli.installer.etcd_settings import Translation, translate
+from dqlite_py.cli.installer.facts import Command, Facts
+from dqlite_py.cli.installer.k3s import Datastore
+from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
+from dqlite_py.cli.installer.settings import Settings, revised
+from dqlite_py.errors import StartRefused
+from dqlite_py.system.address_choice import choose_address, is_ip_address
+
+DEFAULT_BACKUPS: Final = "--snapshot-schedule=0 */12 * * *"  # as with k3s's embedded etcd
+_UNSPECIFIC_HOSTS: Final = ("0.0.0.0", "::", "localhost", "127.0.0.1", "::1")  # noqa: S104
+
+
+class Activation(Enum):
+    """The state in which an installation leaves the service."""
+
+    NONE = auto()  # it is neither enabled nor started
+    ENABLE = auto()
+    START = auto()  # it is enabled and restarted
+    KEEP = auto()  # it is restarted only if it runs
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The service as it will be."""
+
+    settings: Settings
+    activation: Activation
+    translation: Translation
+    variables: Mapping[str, str] = field(repr=False)  # those to store in the environment file
+
+
+def choose(facts: Facts) -> Choices:
+    """Return the choices. Raises StartRefused if the machine's address is in doubt."""
+    settings, translation = facts.settings, _translation(facts)
+    if not settings.config_file:
+        saved = settings.saved.plus(translation.flags)
+        if facts.request.k3s and not settings.configured.only("snapshot-schedule"):
+            saved = saved.with_defaults(DEFAULT_BACKUPS)
+        address = _address(facts)
+        settings = revised(settings, saved, address, _following_flags(facts, address))
+    elif settings.signs_certificates:
+        settings = revised(settings, settings.saved, _address(facts))
+    return Choices(settings, choose_activation(facts), translation, _variables(facts, settings, translation))
+
+
+def choose_activation(facts: Facts) -> Activation:
+    """Return the state in which the command leaves the service."""
+    host = facts.host
+    if facts.command is Command.UPGRADE:
+        starts, may_run = facts.service.was_removed_with_package, host.is_systemd_running
+    elif host.environment.get("INSTALL_DQLITE_PY_SKIP_ENABLE") == "true":
+        return Activation.NONE
+    else:
+        starts = facts.command is Command.INSTALL
+        may_run = host.environment.get("INSTALL_DQLITE_PY_SKIP_START") != "true"
+    if may_run:
+        return Activation.START if starts else Activation.KEEP
+    return Activation.ENABLE if starts else Activation.NONE
+
+
+def _translation(facts: Facts) -> Translation:
+    """The flags of a repeated migration replace the saved ones, so it translates again."""
+    if facts.k3s and facts.sets_up_k3s and not facts.settings.config_file:
+        migration = migration_of(facts) or (facts.k3s.migration if facts.request.flags else None)
+        if migration and migration.source is Datastore.ETCD:
+            return translate(facts.k3s.config, facts.k3s.etcd_files, facts.settings)
+    return Translation()
+
+
+def _variables(facts: Facts, settings: Settings, translation: Translation) -> dict[str, str]:
+    if not settings.uses_bucket:
+        return {}
+    given = {key: value for key, value in facts.host.environment.items() if re.fullmatch(r"AWS_\w*", key) and value}
+    known = {*settings.variables, *given}
+    known |= {"AWS_SESSION_TOKEN"} if "AWS_ACCESS_KEY_ID" in known else set()
+    known |= {"AWS_ENDPOINT_URL_S3"} if "AWS_ENDPOINT_URL" in known else set()
+    return {key: value for key, value in translation.variables.items() if key not in known} | given
+
+
+def _address(facts: Facts) -> str:
+    settings, network, k3s = facts.settings, facts.host.network, facts.k3s.config if facts.k3s else None
+    given, installed, listed = settings.saved.value("address"), settings.address, _listed_host(settings)
+    if not facts.service.has_data and facts.request.flags and facts.command is Command.INSTALL:
+        installed = ""  # a failed attempt may have chosen the wrong one
+    if installed and not given and facts.command is not Command.INSTALL and not _can_move(settings):
+        return installed
+    named = [listed, *(urlsplit(url).hostname or "" for url in settings.saved.items("[a-z-]*advertise-[a-z]+-urls"))]
+    try:
+        return choose_address(
+            network,
+            given=given,
+            installed=installed if network.interface_with(installed) or not network.interface_with(listed) else listed,
+            node_ips=k3s.items("node-ip") if k3s else (),
+            interface=k3s.value("flannel-iface") if k3s else "",
+            excluded=_excluded(facts),
+        )
+    except StartRefused:
+        # An upgrade must work while the network is down, and URLs in the flags leave no doubt.
+        if given or not (known := next(filter(None, (installed, *named)), "")):
+            raise
+        return known
+
+
+def _listed_host(settings: Settings) -> str:
+    """Return this server's host in ``--initial-cluster``, or ""."""
+    entries = dict(entry.partition("=")[::2] for entry in settings.configured.items("initial-cluster"))
+    return re.sub(r"^\w+://\[?|\]?:\d+/?$", "", entries.get(settings.configured.value("name"), ""))
+
+
+def _excluded(facts: Facts) -> list[str]:
+    if not facts.k3s:
+        return facts.service.unit_flags.items("exclude-addresses")
+    return list(filter(is_ip_address, [choose_virtual_ip(facts)]))
+
+
+def _can_move(settings: Settings) -> bool:
+    """Return whether the operator's settings and certificates stay valid at another address."""
+    own = settings.saved
+    hosts = [urlsplit(url).hostname for url in own.items("listen-[a-z]+-urls") if url.lower().startswith("http")]
+    names_address = own.only("address|advertise-client-urls|initial-advertise-peer-urls|(peer-)?(cert-file|auto-tls)")
+    return not (settings.config_file or names_address) and all(host in _UNSPECIFIC_HOSTS for host in hosts)
+
+
+def _following_flags(facts: Facts, address: str) -> list[str]:
+    """Return the flags with which the server follows its address, unless the operator has fixed it."""
+    settings, network = facts.settings, facts.host.network
+    listed = _listed_host(settings)
+    has_followed = facts.service.unit_flags.is_on("follow-address")
+    is_entry_stale = has_followed and is_ip_address(listed) and not network.interface_with(listed)
+    is_declined = settings.configured.only("(no-)?follow-address") and not settings.configured.is_on("follow-address")
+    if is_declined or not (_can_move(settings) and is_ip_address(address)):
+        return []
+    if listed not in ("", address) and not is_entry_stale:
+        return []
+    words, link = ["--follow-address"], network.interface_with(address)
+    if facts.k3s and (interface := facts.k3s.config.value("flannel-iface")) and (not link or link.name == interface):
+        words.append(f"--address-interface={interface}")
+    if excluded := _excluded(facts):
+        words.append(f"--exclude-addresses={','.join(excluded)}")
+    return words

@@ -1,0 +1,166 @@
+"""Translates k3s's settings for embedded etcd into those of the service."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import shlex
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from dqlite_py.cli.installer.flags import Flags, name_of, read_text
+from dqlite_py.cli.installer.k3s import K3s, is_true
+from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.config.parsing import parse_cron
+from dqlite_py.errors import InvalidSetting
+
+_SET: Final = "dqlite-py service set"
+_PORTABLE_ARGUMENTS: Final = r"(quota-backend-bytes|max-request-bytes|max-txn-ops)=\d+"
+_VARIABLES: Final = {
+    "etcd-s3-access-key": "AWS_ACCESS_KEY_ID",
+    "etcd-s3-secret-key": "AWS_SECRET_ACCESS_KEY",
+    "etcd-s3-session-token": "AWS_SESSION_TOKEN",
+    "etcd-s3-region": "AWS_DEFAULT_REGION",
+}
+_NO_UPLOADS: Final = (
+    f"no backup goes to S3 until you run `{_SET} --snapshot-mirror s3://BUCKET/FOLDER` with the AWS_ variables of "
+    "docs/backup-storage.md"
+)
+# The consequence of each setting that is not translated.
+_CONSEQUENCES: Final = {
+    "etcd-disable-snapshots": f"the datastore takes backups unless you run `{_SET} --unset snapshot-schedule`",
+    "etcd-expose-metrics": f"metrics are local until you run `{_SET} --listen-metrics-urls http://ADDRESS:2381`",
+    "etcd-s3": _NO_UPLOADS,
+    "etcd-s3-config-secret": "the datastore cannot read its S3 settings from a Secret",
+    "etcd-s3-endpoint-ca": "name the CA's file with AWS_CA_BUNDLE in /etc/dqlite-py/environment",
+    "etcd-s3-skip-ssl-verify": "uploads fail unless the endpoint's CA is trusted, or is named with AWS_CA_BUNDLE in "
+    "/etc/dqlite-py/environment",
+    "etcd-snapshot-dir": f"choose a directory that the user dqlite-py can reach with `{_SET} --snapshot-dir DIR`",
+    "etcd-snapshot-schedule-cron": f"give a schedule of five fields to `{_SET} --snapshot-schedule`",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdFiles:
+    """The facts about the paths in k3s's settings for embedded etcd."""
+
+    s3_ca: str = ""  # in PEM
+    is_snapshot_directory_open: bool = False  # every user can enter it
+
+
+@dataclass(frozen=True, slots=True)
+class Translation:
+    """The service's additional settings, and the messages that account for every setting of embedded etcd."""
+
+    flags: tuple[str, ...] = ()
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+    s3_ca: str = ""  # the content for ``s3_ca_file``
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def s3_ca_file(layout: Layout) -> Path:
+    """Return the path of the service's copy of ``etcd-s3-endpoint-ca``."""
+    return layout.settings / "s3-ca.pem"
+
+
+def read_etcd_files(k3s: K3s) -> EtcdFiles:
+    """Read the facts. k3s accepts the CA as a path or in base64."""
+    ca, directory = k3s.value("etcd-s3-endpoint-ca"), Path("/", k3s.value("etcd-snapshot-dir")).resolve()
+    if os.path.isfile(ca):
+        ca = read_text(Path(ca))
+    else:
+        with suppress(ValueError):
+            ca = base64.b64decode(ca).decode()
+    existing = filter(os.path.exists, (directory, *directory.parents))
+    is_open = all(path.stat().st_mode & stat.S_IXOTH for path in existing)
+    return EtcdFiles(ca if "BEGIN CERTIFICATE" in ca else "", is_open)
+
+
+def etcd_setting_names(k3s: K3s) -> list[str]:
+    """Return the names of the settings for embedded etcd that are in effect."""
+    names = {one.name for one in k3s.settings if one.name.startswith("etcd-") and not one.origin.startswith("AWS_")}
+    return sorted(name for name in names if k3s.value(name).lower() not in ("", "false"))
+
+
+def translate(k3s: K3s, files: EtcdFiles, settings: Settings) -> Translation:
+    """Return the translation. The operator's own ``settings`` take precedence. This function is pure."""
+    given, layout = settings.configured, settings.layout
+    wanted = dict(_flags(k3s, files))
+    if settings.uses_bucket:
+        wanted = {names: word for names, word in wanted.items() if name_of(word) != "snapshot-mirror"}
+        wanted[("etcd-s3", "etcd-s3-bucket", "etcd-s3-folder")] = _bucket_flag(given)
+    flags = given.with_defaults(*wanted.values())
+    results = {names: shlex.quote(flags.only(name_of(word)).words[-1]) for names, word in wanted.items()}
+    variables: dict[str, str] = {}
+    if _bucket_flag(flags).partition("//")[2].partition("/")[0] == (k3s.value("etcd-s3-bucket") or None):
+        for names, key, value in _variables(k3s, files, layout):
+            variables[key], results[names] = value, f"{key} in {layout.environment_file}"
+    arguments = [f"etcd-arg {word.lstrip('-').partition('=')[0]}" for word in k3s.values("etcd-arg")]
+    in_effect = [name for name in (*etcd_setting_names(k3s), *arguments) if name != "etcd-arg"]
+    notes = [
+        f"{result} replaces k3s's {', '.join(used)}."
+        for names, result in results.items()
+        if (used := [name for name in names if name in in_effect])
+    ]
+    lost = [name for name in in_effect if not any(name in names for names in results)]
+    warnings = [f"k3s's {name} stops working: {_CONSEQUENCES[name]}" for name in lost if name in _CONSEQUENCES]
+    if others := [name for name in lost if name not in _CONSEQUENCES]:
+        warnings.append(f"these settings of k3s stop working; see docs/flags.md: {', '.join(others)}")
+    s3_ca = files.s3_ca if "AWS_CA_BUNDLE" in variables else ""
+    return Translation(flags.words[len(given.words) :], variables, s3_ca, tuple(notes), tuple(warnings))
+
+
+def _bucket_flag(flags: Flags) -> str:
+    return next((word for word in flags.only("snapshot-dir|snapshot-mirror|restore") if "=s3://" in word.lower()), "")
+
+
+def _flags(k3s: K3s, files: EtcdFiles) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield each flag after the names of the settings that it replaces."""
+    if schedule := _schedule(k3s.value("etcd-snapshot-schedule-cron")):
+        yield ("etcd-snapshot-schedule-cron",), f"--snapshot-schedule={schedule}"
+    names = [
+        name
+        for name in ("etcd-snapshot-retention", "etcd-s3-retention")
+        if re.fullmatch("[1-9][0-9]*", k3s.value(name))
+    ]
+    if names:
+        yield tuple(names), f"--snapshot-retention={max(int(k3s.value(name)) for name in names)}"
+    if k3s.value("etcd-snapshot-dir") and files.is_snapshot_directory_open:  # the directory itself belongs to root
+        yield ("etcd-snapshot-dir",), f"--snapshot-dir={Path('/', k3s.value('etcd-snapshot-dir'), 'dqlite-py')}"
+    if is_true(k3s.value("etcd-s3")) and (bucket := k3s.value("etcd-s3-bucket")):  # k3s keeps a local copy too
+        place = f"{bucket}/{k3s.value('etcd-s3-folder').strip('/')}".rstrip("/")
+        yield ("etcd-s3", "etcd-s3-bucket", "etcd-s3-folder"), f"--snapshot-mirror=s3://{place}"
+    for word in k3s.values("etcd-arg"):
+        if match := re.fullmatch(_PORTABLE_ARGUMENTS, word.lstrip("-")):
+            yield (f"etcd-arg {match[1]}",), f"--{match[0]}"
+
+
+def _schedule(text: str) -> str:
+    """Return k3s's schedule in a form that the server accepts, or ""."""
+    if match := re.fullmatch(r"@every +(\d+)([hm])", text):
+        text = f"0 */{match[1]} * * *" if match[2] == "h" else f"*/{match[1]} * * * *"
+    try:
+        return parse_cron("snapshot-schedule", text.replace("?", "*"))
+    except InvalidSetting:
+        return ""
+
+
+def _variables(k3s: K3s, files: EtcdFiles, layout: Layout) -> Iterator[tuple[tuple[str, ...], str, str]]:
+    """Yield each variable for S3 after the names of the settings that it replaces."""
+    yield from (((name,), key, k3s.value(name)) for name, key in _VARIABLES.items() if k3s.value(name))
+    scheme = "http" if is_true(k3s.value("etcd-s3-insecure")) else "https"
+    if endpoint := k3s.value("etcd-s3-endpoint"):
+        if endpoint == "s3.amazonaws.com" and k3s.value("etcd-s3-region"):  # boto3 does not adapt a given endpoint
+            endpoint = f"s3.{k3s.value('etcd-s3-region')}.amazonaws.com"
+        yield ("etcd-s3-endpoint", "etcd-s3-insecure"), "AWS_ENDPOINT_URL_S3", f"{scheme}://{endpoint}"
+    if files.s3_ca:
+        yield ("etcd-s3-endpoint-ca",), "AWS_CA_BUNDLE", str(s3_ca_file(layout))
+    if k3s.value("etcd-s3-proxy") not in ("", "none"):
+        yield ("etcd-s3-proxy",), f"{scheme.upper()}_PROXY", k3s.value("etcd-s3-proxy")

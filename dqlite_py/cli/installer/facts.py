@@ -1,0 +1,129 @@
+"""Everything that an installation needs to know, as immutable values. ``inspection`` reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from dqlite_py.cli.installer.arguments import Request
+from dqlite_py.cli.installer.etcd_settings import EtcdFiles
+from dqlite_py.cli.installer.flags import Flags
+from dqlite_py.cli.installer.k3s import K3s
+from dqlite_py.cli.installer.k3s_migration import Migration
+from dqlite_py.cli.installer.layout import Program
+from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.shared_settings import K3sState
+from dqlite_py.system.interfaces import Network
+
+
+class Command(Enum):
+    """The subcommand of ``dqlite-py service`` that runs."""
+
+    INSTALL = auto()
+    SET = auto()
+    UPGRADE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The machine and the operator's shell."""
+
+    network: Network
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    has_systemd: bool = True
+    is_systemd_running: bool = True
+    has_terminal: bool = False
+    keepalived: str = ""  # its path, if it is installed
+    shells: tuple[str, ...] = ()
+    is_bundle: bool = False  # pip cannot add packages to the program
+    optional_modules: frozenset[str] = frozenset()  # those that the program has
+    # Both sets cover the paths that the flags name.
+    unreadable_paths: frozenset[str] = frozenset()
+    directories: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The results of earlier installations."""
+
+    saved: Flags = field(default_factory=Flags)
+    unit_flags: Flags = field(default_factory=Flags)
+    cluster_id: int = 0  # 0 if the service has no data
+    token: str = field(default="", repr=False)  # the secret that it uses now
+    first_token: str = field(default="", repr=False)  # the content of the token file, which a rotation does not change
+    has_token_file: bool = False  # a dry run may be unable to read it
+    peer_urls: tuple[str, ...] | None = None  # those of the other members, if the server records them
+    foreign_files: tuple[str, ...] = ()  # files with the instance's name that the installer did not write
+    has_k3s: bool = False  # it was set up with --k3s
+    is_joining: bool = False  # a join was interrupted
+    was_removed_with_package: bool = False
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the server has become a member of a cluster."""
+        return bool(self.cluster_id)
+
+
+@dataclass(frozen=True, slots=True)
+class K3sFacts:
+    """The k3s server of this machine, or the one that its installer would set up."""
+
+    config: K3s
+    has_agent: bool = False
+    must_install: bool = False
+    migration: Migration | None = None  # the recorded one, finished or not
+    has_retired_etcd: bool = False
+    running_etcd_urls: tuple[str, ...] = ()  # those of embedded etcd's other members
+    etcd_files: EtcdFiles = field(default_factory=EtcdFiles)
+    is_virtual_ip_taken: bool = False  # a stranger responds at the given address
+
+
+class Contact(Enum):
+    """The result of contacting the servers that the flags name."""
+
+    UNKNOWN = auto()  # they were not contacted, or cannot identify themselves to this machine yet
+    UNREACHABLE = auto()
+    REFUSED = auto()
+    RESPONDED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """The cluster to which the service belongs, or which it is asked to join."""
+
+    contact: Contact = Contact.UNKNOWN
+    detail: str = ""  # the reason of a refusal
+    id: int = 0
+    member_addresses: tuple[str, ...] = ()
+    k3s: K3sState | None = None  # None if it cannot be read before the member runs
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """The complete input of the checks and the plan."""
+
+    command: Command
+    request: Request  # its token includes the content of --token-file
+    program: Program
+    settings: Settings  # the requested flags with the installed address, which may be empty
+    host: Host
+    service: Service = field(default_factory=Service)
+    k3s: K3sFacts | None = None  # None unless the service has or gets a k3s
+    cluster: Cluster = field(default_factory=Cluster)
+
+    @property
+    def is_asked_to_join(self) -> bool:
+        """Whether this run, and not only an earlier one, names other servers."""
+        return bool(self.request.flags.only("server|initial-cluster|config-file"))
+
+    @property
+    def unfinished_migration(self) -> Migration | None:
+        """The recorded migration, if it was interrupted."""
+        migration = self.k3s.migration if self.k3s else None
+        return migration if migration and not migration.is_finished else None
+
+    @property
+    def sets_up_k3s(self) -> bool:
+        """Whether this run configures and restarts k3s."""
+        return self.command is Command.INSTALL and (self.request.k3s or self.unfinished_migration is not None)

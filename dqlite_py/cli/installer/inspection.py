@@ -1,0 +1,140 @@
+"""Reads the facts from the machine, from k3s's configuration and from the cluster. It changes none of them."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import replace
+
+from dqlite_py.cli.installer import credentials, installed, k3s_migration, k3s_setup, membership, restore
+from dqlite_py.cli.installer.arguments import Request
+from dqlite_py.cli.installer.dependencies import EXTRAS, find_modules
+from dqlite_py.cli.installer.etcd_settings import read_etcd_files
+from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts, Service
+from dqlite_py.cli.installer.flags import Flags, either_form, name_of, read_text
+from dqlite_py.cli.installer.help_files import installed_shells
+from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, read_k3s, unit_drop_in
+from dqlite_py.cli.installer.k3s_choices import migration_of
+from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, require_root
+from dqlite_py.cli.installer.removal import is_systemd_running
+from dqlite_py.cli.installer.settings import Settings, resolve
+from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
+from dqlite_py.cli.installer.steps import warn
+from dqlite_py.cli.installer.virtual_ip import find_keepalived, is_virtual_ip_taken
+from dqlite_py.cli.service_unit import find_unit_file
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config.loading import read_token
+from dqlite_py.errors import StartRefused
+from dqlite_py.system.interfaces import read_network
+
+
+def read_machine(command: Command, request: Request, program: Program, layout: Layout) -> Facts:
+    """Return the facts that need no other machine. Raises StartRefused and InvalidSetting for a malformed file."""
+    if request.token_file:
+        request = replace(request, token=read_token(request.token_file))
+    if request.token and not request.is_dry_run:
+        ClusterToken.parse(credentials.split_token(request.token)[0])
+    if command is Command.INSTALL and request.flags:
+        previous, saved = installed.readable_flags(layout), request.flags
+    else:
+        previous = installed.saved_flags(layout)
+        saved = previous.without(either_form([*map(name_of, request.flags), *request.unset])).plus(request.flags)
+    settings = resolve(layout, saved, installed.installed_address(layout))
+    service = _read_service(settings, previous)
+    k3s = _read_k3s(request, layout, service)
+    return Facts(command, request, program, settings, _read_host(request, program, settings), service, k3s)
+
+
+def _read_host(request: Request, program: Program, settings: Settings) -> Host:
+    paths = list(filter(None, (*restore.local_sources(settings).values(), request.k3s_installer)))
+    return Host(
+        network=read_network(settings.configured.items("server")),
+        environment=dict(os.environ),
+        has_systemd=has_systemd(),
+        is_systemd_running=is_systemd_running(),
+        has_terminal=bool(sys.stdin) and sys.stdin.isatty(),
+        keepalived=find_keepalived(),
+        shells=installed_shells(),
+        is_bundle=program.is_bundle,
+        optional_modules=find_modules(program, *(extra.module for extra in EXTRAS)),
+        unreadable_paths=frozenset(path for path in paths if not os.access(path, os.R_OK)),
+        directories=frozenset(filter(os.path.isdir, paths)),
+    )
+
+
+def _read_service(settings: Settings, saved: Flags) -> Service:
+    layout, has_data = settings.layout, settings.has_data
+    records_peers = has_data and saved.is_on("cluster-init") and layout.record_file.exists()
+    return Service(
+        saved=saved,
+        unit_flags=installed.installed_command(layout)[1],
+        cluster_id=membership.own_cluster_id(settings) if has_data else 0,
+        token=credentials.stored_token(settings),
+        first_token=credentials.first_token(settings),
+        has_token_file=credentials.has_token_file(layout),
+        peer_urls=tuple(membership.other_peer_urls(settings)) if records_peers else None,
+        foreign_files=_foreign_files(layout) if layout.instance else (),
+        has_k3s=not layout.instance and unit_drop_in(layout).exists(),
+        is_joining=layout.join_marker.exists(),
+        was_removed_with_package=layout.reinstall_marker.exists(),
+    )
+
+
+def _foreign_files(layout: Layout) -> tuple[str, ...]:
+    foreign = [layout.unit_file] if layout.unit_file.exists() and not layout.record_file.exists() else []
+    if not layout.settings.exists():  # every run creates it first
+        foreign += [path for path in layout.state.glob("*") if path.name not in (layout.data.name, "lost+found")]
+    return tuple(map(str, foreign))
+
+
+def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | None:
+    if not (request.k3s or k3s_migration.unfinished_migration(layout)):
+        try:
+            return K3sFacts(read_k3s()) if service.has_k3s else None
+        except (StartRefused, OSError) as error:  # this must not block an upgrade of the datastore
+            warn(f"cannot read k3s's configuration, so its files are not updated: {error}")
+            return None
+    if has_unit := bool(find_unit_file(K3S_UNIT)):
+        require_root()  # even a dry run must read k3s's files
+    untried, flags = k3s_setup.untried_flags_file(layout), os.environ.get("INSTALL_K3S_EXEC", "")
+    is_corrected = bool(request.flags or flags) and untried.exists() and read_text(untried) != flags
+    must_install = not has_unit or k3s_setup.script_copy(layout).exists() or is_corrected
+    config = read_k3s(before_installer=must_install)
+    retired = k3s_migration.Migration(Datastore.ETCD, config.server_directory / "db", imports=True).retired_etcd
+    return K3sFacts(
+        config,
+        has_agent=bool(find_unit_file("k3s-agent.service")),
+        must_install=must_install,
+        migration=k3s_migration.load_migration(layout),
+        has_retired_etcd=os.path.exists(retired),
+        etcd_files=read_etcd_files(config),
+    )
+
+
+def with_cluster(facts: Facts) -> Facts:
+    """Return the facts with those that other machines provide."""
+    from dqlite_py.cli.installer.cluster_facts import read_cluster  # it needs installed packages
+
+    facts = replace(facts, cluster=read_cluster(facts))
+    if not (facts.k3s and facts.sets_up_k3s):
+        return facts
+    migration, k3s, state = migration_of(facts), facts.k3s.config, facts.cluster.k3s
+    # A joining machine cannot tell its own cluster from a stranger before it has read the record.
+    is_unknown = state is None and bool(facts.settings.configured.value("server"))
+    is_new = facts.request.virtual_ip not in ("", ((state and state.record) or {}).get(VIRTUAL_IP)) and not is_unknown
+    is_taken = is_new and is_virtual_ip_taken(
+        facts.request.virtual_ip, facts.host.network, api_url=k3s.api_url, k3s_server_directory=k3s.server_directory
+    )
+    running = k3s_migration.running_etcd_urls(migration) if migration and not facts.k3s.has_retired_etcd else ()
+    return replace(facts, k3s=replace(facts.k3s, running_etcd_urls=running, is_virtual_ip_taken=is_taken))
+
+
+def with_running_member(facts: Facts, settings: Settings) -> Facts:
+    """Return the facts with the member's token, the installed k3s, and k3s's state in the datastore."""
+    assert facts.k3s is not None
+    return replace(
+        facts,
+        service=replace(facts.service, token=credentials.stored_token(settings)),
+        k3s=replace(facts.k3s, config=read_k3s(), migration=k3s_migration.load_migration(settings.layout)),
+        cluster=replace(facts.cluster, k3s=k3s_setup.local_client(settings).read_state()),
+    )

@@ -1,0 +1,123 @@
+"""The messages that the installer prints before and after its steps."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from dqlite_py.cli.installer import units
+from dqlite_py.cli.installer.arguments import Request, command_name
+from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, Choices
+from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
+from dqlite_py.cli.installer.facts import Contact, Facts, K3sFacts
+from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
+from dqlite_py.cli.installer.installed import join_token
+from dqlite_py.cli.installer.k3s import K3S_UNIT
+from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
+from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
+from dqlite_py.cli.installer.layout import Program
+from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.steps import say, warn
+from dqlite_py.system.escaping import printable
+
+_K3S_SOURCE_VARIABLES: Final = ("INSTALL_K3S_SKIP_DOWNLOAD", "INSTALL_K3S_VERSION", "INSTALL_K3S_CHANNEL")
+
+
+def announce(facts: Facts, choices: Choices) -> None:
+    """Print the consequences that the operator may not expect."""
+    settings, servers = choices.settings, choices.settings.configured.value("server")
+    for word in settings.saved.without(f"{CERTIFICATE_FLAGS}|config-file") if settings.config_file else ():
+        warn(f"--{name_of(word)} has no effect: the server takes all of its settings from {settings.config_file}")
+    for word in facts.service.saved:
+        replacements = settings.saved.only(re.escape(name_of(word)))
+        if not replacements:
+            warn(f"the new flags remove the saved setting {shlex.quote(word)}")
+        elif word not in replacements.words:
+            say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
+    if facts.service.has_data and facts.settings.address not in ("", settings.address):
+        say(f"This member moves from {facts.settings.address} to {settings.address}.")
+    if facts.service.has_data and facts.cluster.contact is Contact.UNREACHABLE and facts.request.flags.only("server"):
+        warn(f"cannot reach {servers}, so this server's membership was not verified")
+    for text in choices.translation.notes:
+        say(printable(text))
+    k3s_warnings = _k3s_warnings(facts, facts.k3s, choices) if facts.k3s and facts.sets_up_k3s else ()
+    for text in (*choices.translation.warnings, *k3s_warnings):
+        warn(printable(text))
+
+
+def _k3s_warnings(facts: Facts, local: K3sFacts, choices: Choices) -> Iterator[str]:
+    k3s, network, address = local.config, facts.host.network, choices.settings.address
+    unused = [
+        facts.request.k3s_installer,
+        *filter(facts.host.environment.get, ("INSTALL_K3S_EXEC", "INSTALL_K3S_VERSION")),
+    ]
+    if not local.must_install and any(unused):
+        yield f"{K3S_UNIT} exists, so k3s is not installed again with {' and '.join(filter(None, unused))}"
+    is_translated = local.migration or choices.translation.notes or choices.translation.warnings
+    if not is_translated and (names := etcd_setting_names(k3s)):
+        yield f"k3s ignores these settings without embedded etcd: {', '.join(names)}. For backups, see docs/backup.md"
+    link, defaults = network.interface_with(address), [one for one in network.routes if one.destination.endswith("/0")]
+    first = min(defaults, key=lambda route: (":" in route.destination, route.metric), default=None)
+    if link and first and first.interface != link.name and not (k3s.value("node-ip") or k3s.value("flannel-iface")):
+        yield (
+            f"the datastore uses {address}, but k3s takes the address of {first.interface}, which has the default "
+            f"route. If the other machines cannot reach that, add 'flannel-iface: {link.name}' to "
+            f"{k3s.drop_in.parent.with_suffix('')} and restart k3s"
+        )
+
+
+def announce_k3s(facts: Facts, choices: K3sChoices) -> None:
+    """Print the settings that k3s inherits, and those in which it differs from the cluster."""
+    if facts.request.is_dry_run:
+        say("A dry run contacts no server, so the next steps omit the settings that k3s would inherit.")
+    if choices.inherited:
+        listed = ", ".join(f"{name}={value}" for name, value in choices.inherited.items())
+        say(printable(f"k3s inherits these settings from the cluster: {listed}"))
+    for text in choices.warnings:
+        warn(text)
+    if (state := facts.cluster.k3s) and state.bootstrap_keys and state.record not in (None, choices.record):
+        say("The shared settings change. Afterwards, run `dqlite-py service install --k3s` on each other server.")
+
+
+def say_how_to_start(settings: Settings, program: Program) -> None:
+    """Print the commands for a machine without systemd."""
+    if resume := units.resume_command(settings.layout, program):
+        say(f"When another server is running, and before the first start, run this as root:\n{resume}")
+    say(f"This machine has no systemd. Configure your service manager to run this as the user {settings.layout.name}:")
+    say(units.command_line(settings, program))
+
+
+def _k3s_join_command(settings: Settings, request: Request) -> str:
+    """Return the command that sets up another machine with the same release of k3s and backup settings."""
+    variables = [f"{name}={shlex.quote(os.environ[name])}" for name in _K3S_SOURCE_VARIABLES if os.environ.get(name)]
+    words = ["--k3s", *(["--k3s-installer", request.k3s_installer] if request.k3s_installer else [])]
+    words += [word for word in settings.saved.only("snapshot-[a-z-]+") if word != DEFAULT_BACKUPS]
+    words += ["--server", settings.client_url, "--token", "TOKEN" if request.is_dry_run else join_token(settings)]
+    return " ".join([*variables, command_name(os.environ), shlex.join(words)])
+
+
+def say_what_next(facts: Facts, settings: Settings) -> None:
+    """Print the result of ``service install``, and the next step."""
+    layout, me = settings.layout, f"{command_name(os.environ)}{settings.layout.option}"
+    if settings.is_witness:
+        say(f"This witness serves no clients. Check its health at http://localhost:{settings.port + 2}/health.")
+    elif facts.sets_up_k3s:
+        if virtual_ip := choose_virtual_ip(facts):
+            say(f"kubectl and agents reach the Kubernetes API at the virtual IP {virtual_ip}.")
+        say("k3s runs on this datastore. High availability needs three servers. To add one, run this on its machine:")
+        say(f"  {_k3s_join_command(settings, facts.request)}")
+    elif settings.config_file:
+        say(f"The server's settings are in {settings.config_file}. After changing a path there, run '{me}' again.")
+    else:
+        files = f" with ca.crt, client.crt and client.key in {layout.settings}" if settings.signs_certificates else ""
+        say(f"Clients connect to {settings.client_url}{files}.")
+        if files:
+            say("That key has full access. To give an application limited access, see docs/multi-tenancy.md.")
+        if settings.flags.is_on("cluster-init"):
+            say(f"To add a server, run this on its machine, with the TOKEN that `{layout.name} service token` prints:")
+            say(f"  {me} --server {settings.client_url} --token TOKEN")
+    if (migration := migration_of(facts)) and not facts.request.is_dry_run:
+        say(f"k3s's old data is kept in {migration.databases}. `{UNDO_COMMAND}` returns to it.")
