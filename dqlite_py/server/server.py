@@ -16,6 +16,7 @@ from typing import Any
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
+from dqlite_py.cluster.dismissal import is_dismissed, record_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
@@ -120,6 +121,8 @@ async def _build_and_run(
     machine = EtcdStateMachine()
     limits = _replica_limits(config, host.direct_readers)
     try:
+        if is_dismissed(membership.datadir):
+            raise _removed_error(config)
         settings = _replica_settings(config, membership, limits, extensions)
         with preserve_log_mtime(membership.datadir.raft_path):
             parts = await assemble_replica(membership.datadir, machine, seams, settings)
@@ -144,11 +147,21 @@ async def _build_and_run(
     except MemberRemoved:
         if config.join.auto_rejoin:
             raise StartRefused(reason=_set_data_aside(membership.datadir.path, disk)) from None
+        record_dismissal(membership.datadir)
         raise
     finally:
         workers.close()
         await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         membership.datadir.close()
+
+
+def _removed_error(config: ServerConfig) -> MemberRemoved:
+    how = "with --server and --token, and without --cluster-init" if may_create_cluster_alone(config) else "again"
+    return MemberRemoved(
+        reason=f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, move "
+        f"{config.member.data_dir} away and start it {how}. After a reset or a rollback, an installed service needs "
+        "only `dqlite-py service rejoin --server URL`"
+    )
 
 
 def _set_data_aside(directory: str, disk: Disk) -> str:
@@ -291,7 +304,7 @@ class Server:
                 await self.recorder.record(is_removed=True)
             await self._shut_down(is_removed=removed.done())
             if removed.done():
-                raise MemberRemoved(reason=self._removed_message())
+                raise _removed_error(self.config)
             return 0
         finally:
             for future in waiting:
@@ -406,14 +419,6 @@ class Server:
             if fields != logged:
                 log.warning("not ready", extra=fields)
                 logged = fields
-
-    def _removed_message(self) -> str:
-        directory, can_rejoin = self.config.member.data_dir, not may_create_cluster_alone(self.config)
-        how = "again" if can_rejoin else "with --server and --token, and without --cluster-init"
-        return (
-            f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, "
-            f"move {directory} away and start it {how}"
-        )
 
     async def _transfer_leadership(self) -> None:
         """Transfer leadership before stopping, if this member is the leader and not the only voter."""

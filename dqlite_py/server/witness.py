@@ -15,6 +15,7 @@ from contextlib import suppress
 from random import SystemRandom
 from typing import Final
 
+from dqlite_py.cluster.dismissal import is_dismissed, record_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
@@ -58,6 +59,8 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     try:
         require_datadir_kind(datadir, witness=True)
+        if is_dismissed(datadir):
+            raise _removed_error(config)
         security = load_server_tls(config, datadir, disk)
         network = TcpNetwork(security.peer_tls, reuse_port=config.serving.reuse_port)
         outside = WitnessSeams(SystemClock(), workers, disk, network, SystemRandom())
@@ -67,6 +70,8 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
             await follower.start()
             return await _serve(config, security, witness, follower, stop, ready)
         finally:
+            if witness.removed.is_set():
+                record_dismissal(datadir)
             await witness.close()
     finally:
         workers.close()
@@ -148,11 +153,15 @@ async def _serve(
             error = error.exceptions[0]
         raise error from None
     if witness.removed.is_set():
-        raise StartRefused(
-            reason="this witness has been removed from the cluster; to let it join again, move "
-            f"{config.member.data_dir} away and start it with --server and --token"
-        )
+        raise _removed_error(config)
     return 0
+
+
+def _removed_error(config: ServerConfig) -> StartRefused:
+    return StartRefused(
+        reason="this witness has been removed from the cluster; to let it join again, move "
+        f"{config.member.data_dir} away and start it with --server and --token"
+    )
 
 
 async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:

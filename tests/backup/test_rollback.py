@@ -56,6 +56,10 @@ def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_pat
         second.start(wait=False)
         assert second.wait_exit(60.0) == 1
         assert b"permanently removed" in second.log()
+        first.terminate()
+        second.start(wait=False)
+        assert second.wait_exit(60.0) == 1  # it remembers the removal
+        first.start()
         second.address.data_dir.rename(tmp_path / "second")
         second.start()
         assert second.client.get(POD) == b"good"
