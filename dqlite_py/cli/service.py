@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -20,6 +19,7 @@ from dqlite_py.cli.installer.installed import installed_settings, is_installed, 
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
 from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.system.escaping import printable
 
@@ -225,6 +225,15 @@ _IGNORE = click.option(
     metavar="MEMBERS",
     help="Names or IDs of lost members to skip in the safety check, because another program uses their peer address.",
 )
+_TIMEOUT = click.option(
+    "--timeout",
+    "timeout_s",
+    default="10m",
+    show_default=True,
+    metavar="DURATION",
+    callback=lambda _context, _parameter, text: parsing.duration_parser()("timeout", text),
+    help="Give up after waiting this long for another machine.",
+)
 
 
 @command.command()
@@ -233,46 +242,62 @@ _IGNORE = click.option(
 def reset(layout: Layout, **options: str | None) -> None:
     """Recover from quorum loss with this server's data.
 
-    Run as root, on one surviving server only. The server becomes the only member of a new cluster.
-    The command first contacts the other members, and refuses if their state makes a reset unsafe.
-    Afterwards, run `dqlite-py service rejoin` on each other server.
+    Run as root, on one surviving server only. The server becomes the only member of a new cluster,
+    and k3s is restarted on it. The command first contacts the other members, and refuses if their
+    state makes a reset unsafe. It prints the command for the other machines.
     """
-    from dqlite_py.cli import service_recovery  # it imports the whole server
+    from dqlite_py.cli.recovery import commands  # it imports the whole server
 
-    service_recovery.reset_service(layout, _as_flags(options))
+    commands.reset_service(layout, _as_flags(options))
 
 
 @command.command()
-@click.argument("path")
+@click.argument("path", required=False)
 @recovery_target_options
 @click.option("--identity", metavar="FILE", help="File with the age private key that decrypts the backup.")
 @click.option(
+    "--k3s-token",
+    default="",
+    metavar="TOKEN",
+    envvar="K3S_TOKEN",
+    help="The token that k3s had at the time of the backup, if it was rotated since.",
+)
+@click.option(
     "--bump-revision",
     metavar="N",
-    help="Add N to the revision and compact the history, so that Kubernetes' watchers relist.",
+    help="Add N to the revision and compact the history, so that watchers relist. This is automatic for Kubernetes.",
 )
 @_IGNORE
+@_TIMEOUT
 @_INSTANCE
-def restore(layout: Layout, path: str, point: RecoveryTarget, identity: str | None, **options: str | None) -> None:
+def restore(
+    layout: Layout, path: str | None, point: RecoveryTarget, k3s_token: str, timeout_s: float, **options: str | None
+) -> None:
     """Roll the cluster back to a backup.
 
-    PATH is a snapshot file, a backup directory or s3://BUCKET/PREFIX. Stop the other servers, and
-    run this as root on one server. Its current data is moved to a before-... directory inside the
-    data directory. Afterwards, run `dqlite-py service rejoin` on each other server.
-    """
-    from dqlite_py.cli import service_recovery  # it imports the whole server
+    Run as root, on one server only. The command checks the backup, prints the command for the other
+    machines, and waits until they have stopped. It then restores the backup and restarts k3s. The
+    current data is moved to a before-... directory inside the data directory.
 
-    is_local = "://" not in path
-    if point.unix_s is not None:  # with an offset, because the service may have another time zone
-        options["restore_until"] = datetime.fromtimestamp(point.unix_s, UTC).isoformat()
-    if point.revision is not None:
-        options["restore_revision"] = str(point.revision)
-    if point.timeline is not None:
-        options["restore_timeline"] = f"{point.timeline:x}"
+    PATH is the name of one of the service's snapshots, a file, a backup directory or
+    s3://BUCKET/PREFIX. With --until or --revision, it defaults to the service's backups.
+
+    \b
+    Examples:
+      dqlite-py service restore scheduled-n1-1798093440.zip
+      dqlite-py service restore --until '2026-06-01 14:02'
+    """
+    from dqlite_py.cli.recovery import commands, rollback  # they import the whole server
+
+    if path is None and point.unix_s is None and point.revision is None:
+        raise click.UsageError("Pass PATH, --until or --revision. `dqlite-py snapshot list` shows the backups.")
+    if path is not None and "://" not in path and (not path or os.path.dirname(path) or os.path.exists(path)):
+        path = _existing(path)
+    identity = options.pop("identity")
     options["restore_identity"] = identity and _existing(identity)
     options["mark_compacted"] = options["bump_revision"] and "true"
-    source = _existing(path) if is_local else path
-    service_recovery.reset_service(layout, _as_flags(options), source, reads_any_file=is_local or bool(identity))
+    request = rollback.RollbackRequest(path or "", point, options["restore_identity"] or "", k3s_token)
+    commands.restore_service(layout, _as_flags(options), request, timeout_s)
 
 
 @command.command()
@@ -282,16 +307,18 @@ def restore(layout: Layout, path: str, point: RecoveryTarget, identity: str | No
     default="",
     help="Client URL of the recovered server. [default: the service's own --server]",
 )
+@_TIMEOUT
 @_INSTANCE
-def rejoin(layout: Layout, server: str) -> None:
+def rejoin(layout: Layout, server: str, timeout_s: float) -> None:
     """Rejoin a cluster that was reset or restored.
 
-    Run as root. This member's current data is moved to a before-... directory inside the data
-    directory, and the member joins the recovered cluster as a new member.
+    Run as root, when `service restore` or `service reset` on another machine has printed this command.
+    It stops k3s and this member, waits for the recovered cluster, joins it as a new member, and starts
+    k3s. The current data is moved to a before-... directory inside the data directory.
     """
-    from dqlite_py.cli import service_recovery  # it imports the whole server
+    from dqlite_py.cli.recovery import commands  # it imports the whole server
 
-    service_recovery.rejoin_service(layout, server)
+    commands.rejoin_service(layout, server, timeout_s)
 
 
 def _as_flags(options: Mapping[str, str | None]) -> list[str]:

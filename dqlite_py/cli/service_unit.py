@@ -63,8 +63,10 @@ def systemctl(*words: str) -> str:
 
 
 def is_service_running(name: str) -> bool:
-    """Return whether systemd is running the server or is trying to start it."""
-    return systemctl("show", "--property=ActiveState", "--value", name).strip() in _RUNNING
+    """Return whether systemd is running a unit or is trying to start it."""
+    state = systemctl("show", "--property=ActiveState", "--value", name).strip()
+    # A unit whose start waits for another unit is inactive, but has a job.
+    return state in _RUNNING or bool({"start", "restart"} & {*systemctl("list-jobs", "--no-legend", name).split()})
 
 
 def find_unit_file(name: str) -> Path | None:

@@ -49,7 +49,7 @@ async def roll_back_to_backup(
     """
     assert datadir.identity is not None
     backup = build_restore_source(config, config.reset.restore_path)
-    members = _members(datadir, disk)
+    members = last_known_members(datadir, disk)
     others = [member for member in members if member.id != datadir.identity.member_id]
 
     async def require_others_stopped() -> None:
@@ -81,7 +81,7 @@ async def roll_back_to_backup(
     return report
 
 
-def _members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
+def last_known_members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
     """Return the members of the cluster as it was before the rollback.
 
     If the Raft log is damaged, the list comes from the member's last checkpoint, and may lack

@@ -193,7 +193,7 @@ def _next_steps(directory: str) -> list[str]:
         "Then, on each other server and witness, move the data directory away and start it. It "
         "joins as a new member, through its --initial-cluster or through --server and --token."
     )
-    # cli/service_recovery.py replaces the report from "Next:" on.
+    # cli/recovery/ replaces the report from "Next:" on.
     return [f"Next: start this server as usual, on {directory}, without --cluster-reset.", others]
 
 

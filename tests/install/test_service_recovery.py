@@ -51,6 +51,7 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
         f"dqlite-py service restore {ROOT_HOME}/none.zip": "does not exist",
         f"dqlite-py service restore {ROOT_HOME}/good.zip --identity ''": "empty value",
         f"dqlite-py service restore {ROOT_HOME}/good.zip --until noon-ish": "noon-ish",
+        f"dqlite-py service restore {ROOT_HOME}/bad.zip": "bad.zip",
         "dqlite-py service rejoin": "--server URL",
         REJOIN: "cannot reach the cluster",
         "dqlite-py service rejoin --server https://127.0.0.1:2379": "nothing was changed",
@@ -59,12 +60,11 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
     }.items():
         assert text in refusal(machine, command), command
     assert machine.check_output("systemctl show -p MainPID dqlite-py") == pid  # it was not even stopped
-    for command in (f"dqlite-py service restore {ROOT_HOME}/bad.zip", "dqlite-py service reset"):
-        assert "was started again" in refusal(machine, command)
-        machine.wait_until_ready()
-        assert rows(machine) == [1]
+    assert "was started again" in refusal(machine, "dqlite-py service reset")
+    machine.wait_until_ready()
+    assert rows(machine) == [1]
     machine.check_output("systemctl stop dqlite-py")
-    assert "remains stopped" in refusal(machine, f"dqlite-py service restore {ROOT_HOME}/bad.zip")
+    assert "remains stopped" in refusal(machine, "dqlite-py service reset")
     assert machine.service_state() == "inactive"
 
 

@@ -1,0 +1,1 @@
+"""Disaster recovery for the installed service: ``service restore``, ``reset`` and ``rejoin``."""

@@ -1,0 +1,111 @@
+"""The recovery commands: each takes the service's lock, runs its procedure, and prints what to do next.
+
+All raise StartRefused and InvalidSetting, or click's Exit after the server has printed a refusal.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+
+from dqlite_py.cli.installer.flags import Flags
+from dqlite_py.cli.installer.k3s import unit_drop_in
+from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
+from dqlite_py.cli.installer.steps import say, warn
+from dqlite_py.cli.recovery import announcements, member_files, procedures, unit_settings
+from dqlite_py.cli.recovery.holds import Holds
+from dqlite_py.cli.recovery.machine import InstalledMachine
+from dqlite_py.cli.recovery.rejoin import RecoveredCluster
+from dqlite_py.cli.recovery.reset import Reset
+from dqlite_py.cli.recovery.rollback import Rollback, RollbackRequest
+from dqlite_py.cli.recovery.server_command import ServerCommand
+from dqlite_py.cli.service_unit import SystemdUnit, read_unit
+from dqlite_py.cluster.token_rotation import load_current_token
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.errors import StartRefused
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.system.disk import OsDisk
+from dqlite_py.system.escaping import printable
+
+
+def reset_service(layout: Layout, flags: list[str]) -> None:
+    """Turn the service into a new single-member cluster with its own data. ``flags`` are for the server."""
+    with _locked_unit(layout) as (unit, lock):
+        machine = _first_machine(layout, unit, flags, 0.0)
+        procedures.recover(machine, Reset(machine, ServerCommand(unit, lock), flags))
+    _say_how_to_add_members(machine)
+
+
+def restore_service(layout: Layout, flags: Sequence[str], request: RollbackRequest, timeout_s: float) -> None:
+    """Turn the service into a new single-member cluster with a backup's data, once the other members have stopped."""
+    with _locked_unit(layout) as (unit, lock):
+        machine = _first_machine(layout, unit, flags, timeout_s)
+        with closing(Rollback(machine, ServerCommand(unit, lock), flags, request)) as rollback:
+            procedures.recover(machine, rollback)
+    _say_how_to_add_members(machine)
+
+
+def rejoin_service(layout: Layout, server: str, timeout_s: float) -> None:
+    """Make the service join the recovered cluster at the client URLs ``server``, by default at its own ``--server``."""
+    with _locked_unit(layout) as (unit, _):
+        config = unit_settings.joining_config(layout, unit, server)
+        if not config.join.token:
+            raise StartRefused(
+                reason="cannot rejoin without the cluster's join token: set `token-file` in the service's settings"
+            )
+        machine = InstalledMachine(layout, config, ClusterToken.parse(config.join.token), timeout_s)
+        is_outdated = server and unit_settings.has_generated_command(layout, unit)
+        procedures.rejoin(machine, RecoveredCluster(machine, unit if is_outdated else None))
+    _say_members(machine)
+    say(f"On each machine that has not rejoined, run: {machine.rejoin_command(','.join(config.join.server))}")
+
+
+@contextmanager
+def _locked_unit(layout: Layout) -> Iterator[tuple[SystemdUnit, int]]:
+    """Yield the installed unit and the descriptor of the service's lock. Afterwards, report units that are held."""
+    require_root()
+    read_unit(layout.unit)  # taking the lock would create the directory of a service that does not exist
+    os.umask(0o022)
+    with exclusive(layout) as lock:
+        try:
+            yield read_unit(layout.unit), lock
+        finally:
+            if units := Holds(layout).held_units():
+                warn(
+                    f"the recovery is unfinished, and {' and '.join(units)} cannot start until a repeated command "
+                    'completes it. See "Interrupted commands" in docs/disaster-recovery.md'
+                )
+
+
+def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], timeout_s: float) -> InstalledMachine:
+    config = unit_settings.load_config(unit, unit_settings.lasting_flags(unit))
+    if config.join.witness:
+        raise StartRefused(
+            reason="a witness stores no databases. Run this command on a server, and then `service rejoin` here"
+        )
+    directory = config.member.data_dir
+    token = load_current_token(directory)
+    if token is None or not DataDir.has_identity(OsDisk(), directory):
+        raise StartRefused(
+            reason=f"{directory} contains no complete member. Run this command on another server, or start a new "
+            f"cluster from a backup with `dqlite-py service install{layout.option} --cluster-init --restore PATH`"
+        )
+    return InstalledMachine(layout, config, token, timeout_s, Flags(tuple(flags)).items("cluster-reset-ignore"))
+
+
+def _say_members(machine: InstalledMachine) -> None:
+    status = announcements.query(machine.config.member.advertise_peer_urls[0], machine.token)
+    names = ", ".join(sorted(printable(member["name"]) for member in status.get("members", ())))
+    members = f" Its members are: {names}." if names else ""
+    say(f"This machine is a member of the recovered cluster {member_files.cluster_id(machine.directory):x}.{members}")
+
+
+def _say_how_to_add_members(machine: InstalledMachine) -> None:
+    _say_members(machine)
+    layout, url = machine.layout, shlex.quote(machine.config.member.advertise_client_urls[0])
+    option = " --k3s" if not layout.instance and unit_drop_in(layout).exists() else layout.option
+    say(f"To add a new machine, run on it: dqlite-py service install{option} --server {url} --token TOKEN")
+    say(f"`{layout.name} service token` prints TOKEN. Boot an old member only while it can reach this server.")
+    say(f"On each old server and witness that is not rejoining yet, run: {machine.rejoin_command()}")

@@ -1,0 +1,188 @@
+"""The effects of a recovery on a machine with systemd. ``procedures.Machine`` has the contracts."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import click
+
+from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s, read_k3s
+from dqlite_py.cli.installer.k3s_bootstrap import prefer_datastore
+from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.installer.membership import accepts_connections
+from dqlite_py.cli.installer.steps import say, warn
+from dqlite_py.cli.recovery import announcements, member_files
+from dqlite_py.cli.recovery.decisions import Announcement, Observation, OwnState, Peer, Progress
+from dqlite_py.cli.recovery.holds import Holds
+from dqlite_py.cli.service_unit import find_unit_file, is_service_running, systemctl
+from dqlite_py.cluster.joiner import fetch_cluster_id
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config import ServerConfig
+from dqlite_py.errors import StartRefused
+from dqlite_py.server.tls import join_tls_files
+from dqlite_py.system.escaping import printable
+
+POLL_INTERVAL_S: Final = 1.0
+START_ATTEMPTS: Final = 3  # a start can fail because another machine is joining at that moment
+_MAX_PARALLEL_QUERIES: Final = 16
+
+
+class InstalledMachine:
+    """The installed service, and the k3s server that uses it."""
+
+    def __init__(
+        self, layout: Layout, config: ServerConfig, token: ClusterToken, timeout_s: float, ignored: Sequence[str] = ()
+    ) -> None:
+        self.layout = layout
+        self.config = config
+        self.token = token
+        self.directory = Path(config.member.data_dir)
+        self.holds = Holds(layout)
+        self.k3s = _own_k3s(layout, config)
+        self._timeout_s = timeout_s
+        self._ignored = ignored
+        self._waiting_for, self._deadline_s = "", 0.0
+
+    def state(self) -> OwnState:
+        """Read the data directory, the units and the record."""
+        return OwnState(
+            member_files.cluster_id(self.directory),
+            member_files.former_cluster_ids(self.directory),
+            is_running=is_service_running(self.layout.unit),
+            is_k3s_running=self.k3s is not None and is_service_running(K3S_UNIT),
+            is_held=self.layout.unit in self.holds.held_units(),
+            progress=self.holds.load(),
+        )
+
+    def save(self, progress: Progress) -> None:
+        """Store the record."""
+        self.holds.save(progress)
+
+    def hold_service(self) -> None:
+        """Stop the service, and keep it stopped."""
+        if is_service_running(self.layout.unit):
+            say(f"Stopping {self.layout.unit}.")
+        self.holds.hold(self.layout.unit)
+
+    def hold_k3s(self) -> None:
+        """Stop k3s, and make its next start take its keys from the datastore."""
+        if self.k3s is None:
+            return
+        if is_service_running(K3S_UNIT):
+            say(f"Stopping {K3S_UNIT}. Its containers keep running.")
+        self.holds.hold(K3S_UNIT)
+        prefer_datastore(self.k3s)
+
+    def start_service(self) -> None:
+        """Start the service. It reports readiness only when it has caught up and is in the member list."""
+        self.holds.release(self.layout.unit)
+        self._start(self.layout.unit)
+
+    def finish(self, progress: Progress) -> None:
+        """Start k3s, which reports readiness when its API server works."""
+        if self.k3s and progress.was_k3s_running:
+            self.holds.release(K3S_UNIT)
+            try:
+                self._start(K3S_UNIT)
+            except StartRefused as error:
+                self.holds.clear()
+                raise StartRefused(reason=f"the datastore is recovered, but {error.reason}") from None
+        elif self.k3s:
+            say(f"{K3S_UNIT} was not running. Start it with: systemctl start k3s")
+        self.holds.clear()
+
+    def resume(self, progress: Progress) -> None:
+        """Start the units that were running, without waiting for a quorum."""
+        self.holds.release(self.layout.unit, K3S_UNIT)
+        for unit, was_running in ((self.layout.unit, progress.was_running), (K3S_UNIT, progress.was_k3s_running)):
+            if was_running:
+                systemctl("start", "--no-block", unit)
+        self.holds.clear()
+        click.echo(
+            f"{self.layout.unit} {'was started again' if progress.was_running else 'remains stopped'}.", err=True
+        )
+
+    def _start(self, unit: str) -> None:
+        say(f"Starting {unit}; `journalctl -fu {unit}` shows its progress.")
+        failure = f"{unit} did not become ready, and systemd keeps retrying; `journalctl -u {unit}` shows why"
+        for attempt in count(1):
+            try:
+                systemctl("start", unit)
+                break
+            except StartRefused:
+                if self.config.join.witness and unit == self.layout.unit:
+                    self.wait("a second server, without which a witness cannot join", f"See `journalctl -u {unit}`.")
+                elif attempt == START_ATTEMPTS:
+                    raise StartRefused(reason=failure) from None
+        say(f"{unit} is ready.")
+
+    def read_peers(self) -> Sequence[Peer]:
+        """Read the other members from the data directory."""
+        return member_files.peers(self.directory)
+
+    def observe(self, peers: Sequence[Peer]) -> Sequence[Observation]:
+        """Contact members in parallel. The server's own check decides about those in ``--ignore``."""
+        wanted = [peer for peer in peers if {peer.name, f"{peer.member_id:x}"}.isdisjoint(self._ignored)]
+        with ThreadPoolExecutor(_MAX_PARALLEL_QUERIES) as pool:
+            return list(pool.map(self._observe_peer, wanted))
+
+    def _observe_peer(self, peer: Peer) -> Observation:
+        stopped = Observation(printable(peer.name), next(iter(peer.client_urls), "URL"))
+        url = next(filter(accepts_connections, peer.peer_urls), None)
+        if url is None:
+            return stopped
+        # A server without the installer's certificates reports its cluster only at its client port.
+        status = announcements.query(url, self.token)
+        cluster_id = status.get("cluster_id", 0) if status else self.observe_server(peer.client_urls).cluster_id
+        announcement = announcements.announcement_in(status)
+        return replace(stopped, is_listening=True, cluster_id=cluster_id, announcement=announcement)
+
+    def observe_server(self, urls: Sequence[str]) -> Observation:
+        """Return the cluster of the first server that responds at one of these client URLs."""
+        unknown = Observation("", ",".join(urls))
+        try:
+            cluster_id = asyncio.run(fetch_cluster_id(urls, self.token, join_tls_files(self.config.security)))
+        except StartRefused as error:
+            return replace(unknown, problem=error.reason)
+        problem = "" if cluster_id else f"{unknown.url} is not a member of a cluster yet"
+        return replace(unknown, is_listening=True, cluster_id=cluster_id, problem=problem)
+
+    def announcing(self, announcement: Announcement) -> AbstractContextManager[None]:
+        """Respond at the service's peer and client ports."""
+        own = self.config.member
+        return announcements.announcing(announcement, (*own.listen_peer_urls, *own.listen_client_urls), self.token)
+
+    def wait(self, condition: str, advice: str = "") -> None:
+        """Pause. The message is printed, and the timeout begins, whenever the condition changes."""
+        if condition != self._waiting_for:
+            self._waiting_for, self._deadline_s = condition, time.monotonic() + self._timeout_s
+            say(f"Waiting for {condition}. {advice}".strip())
+        if time.monotonic() >= self._deadline_s:
+            raise StartRefused(reason=f"gave up after waiting {self._timeout_s:g} s (--timeout) for {condition}")
+        time.sleep(POLL_INTERVAL_S)
+
+    def rejoin_command(self, url: str = "") -> str:
+        """Return the command that rejoins the server at ``url``, by default this one."""
+        url = url or self.config.member.advertise_client_urls[0]
+        return f"dqlite-py service rejoin{self.layout.option} --server {shlex.quote(url)}"
+
+
+def _own_k3s(layout: Layout, config: ServerConfig) -> K3s | None:
+    """Return this machine's k3s server if it uses the service's cluster."""
+    if not find_unit_file(K3S_UNIT):
+        return None
+    try:
+        k3s = read_k3s()
+    except StartRefused as error:
+        warn(f"{error.reason}. If k3s uses this datastore, restart it after the recovery")
+        return None
+    return k3s if k3s.uses(layout, (*config.member.advertise_client_urls, *config.member.listen_client_urls)) else None

@@ -1,0 +1,53 @@
+"""``service rejoin``: the recovered cluster as a member sees it. ``procedures.Destination`` has the contracts."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from typing import Final
+
+from dqlite_py.cli.installer.old_data import set_aside
+from dqlite_py.cli.installer.steps import say
+from dqlite_py.cli.recovery import announcements, member_files
+from dqlite_py.cli.recovery.decisions import Observation
+from dqlite_py.cli.recovery.machine import InstalledMachine
+from dqlite_py.cli.recovery.unit_settings import make_joiner
+from dqlite_py.cli.service_unit import SystemdUnit
+from dqlite_py.errors import StartRefused
+
+_NEW_MEMBER_BYTES: Final = 2 << 20  # for the first log segment and the state files
+
+
+class RecoveredCluster:
+    """The cluster at the machine's ``--server``. ``outdated_unit`` is a unit that must get that flag."""
+
+    def __init__(self, machine: InstalledMachine, outdated_unit: SystemdUnit | None) -> None:
+        self._machine = machine
+        self._outdated_unit = outdated_unit
+
+    def observe(self) -> Observation:
+        """Look for another cluster, and otherwise for a command that is creating one."""
+        machine, urls = self._machine, self._machine.config.join.server
+        server = machine.observe_server(urls)
+        for url in urls if server.cluster_id in (0, member_files.cluster_id(machine.directory)) else ():
+            if announcement := announcements.announcement_in(announcements.query(url, machine.token)):
+                return replace(server, announcement=announcement, problem="")
+        return server
+
+    def check(self, server: Observation) -> None:
+        """Check that the new data fits beside the old, as far as its size is known."""
+        directory = self._machine.directory
+        needed_bytes = _NEW_MEMBER_BYTES + (server.announcement.data_bytes if server.announcement else 0)
+        if directory.exists() and shutil.disk_usage(directory).free < needed_bytes:
+            raise StartRefused(
+                reason=f"not enough disk space in {directory}: {(needed_bytes >> 20) + 1} MiB needed beside the old "
+                "data. Free some space, for example by deleting its before-* directories, and repeat the command"
+            )
+
+    def prepare_join(self) -> None:
+        """Change the unit first, because an empty directory with the old flags could create a cluster."""
+        machine = self._machine
+        if self._outdated_unit:
+            make_joiner(machine.layout, self._outdated_unit, machine.config)
+        if aside := set_aside(machine.directory, "before-rejoin"):
+            say(f"The previous data is kept in {aside}. Delete it when no longer needed.")

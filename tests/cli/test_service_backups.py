@@ -1,0 +1,66 @@
+"""Where the ``snapshot`` commands look on a machine with an installed service."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.cli import service_backups
+from dqlite_py.cli.main import main
+from dqlite_py.cli.service_backups import ServiceBackups, with_credentials
+from tests.backup.test_schedule import save_earlier
+
+ENDPOINT = {"AWS_ENDPOINT_URL_S3": "http://127.0.0.1:9"}
+KEYS = {"AWS_ACCESS_KEY_ID": "service", "AWS_SECRET_ACCESS_KEY": "hidden", "AWS_SESSION_TOKEN": "hidden"}
+
+
+def install(monkeypatch: pytest.MonkeyPatch, *locations: object) -> None:
+    service = ServiceBackups("dqlite-py.service", tuple(map(str, locations)), ENDPOINT | KEYS | {"OTHER": "x"})
+    monkeypatch.setattr(service_backups, "service_backups", lambda: service)
+
+
+def test_commands_read_the_backups_of_the_service_unless_the_working_directory_has_some(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(*words: str, code: int = 0) -> tuple[str, str]:
+        assert main(["snapshot", *words]) == code
+        return capsys.readouterr()
+
+    destination, mirror = tmp_path / "destination", tmp_path / "mirror"
+    for place, unix_s in ((destination, 7), (destination, 8), (mirror, 9)):
+        place.mkdir(exist_ok=True)
+        save_earlier(place, "a-n1", unix_s)
+    install(monkeypatch, destination, mirror)
+    monkeypatch.chdir(tmp_path)
+    assert str(destination) in run("prune", "--retention=1")[1]
+    listing, notes = run("list")
+    assert ("a-n1-7" in listing, str(destination) in notes) == (True, True)
+    assert "a-n1-7" not in run("list", "--dir=.")[0]
+    assert str(mirror) in run("status", "a-n1-9.zip")[1]
+    assert f"{destination} or {mirror}" in run("status", "a-n1-1.zip", code=1)[1]
+    save_earlier(tmp_path, "own-n1", 5)
+    listing, notes = run("list")
+    assert ("own-n1-5" in listing, "a-n1-7" in listing, str(destination) in notes) == (True, False, True)
+
+
+@pytest.mark.parametrize(
+    ("location", "own", "adopted"),
+    [
+        ("s3://backups/edge/a.zip", {}, ENDPOINT | KEYS),
+        ("s3://backups/edge", {"AWS_ACCESS_KEY_ID": "own"}, ENDPOINT),
+        ("s3://backups/edge", {"AWS_PROFILE": "own"}, ENDPOINT),
+        ("s3://others/edge", {}, {}),
+    ],
+)
+def test_the_credentials_of_the_service_apply_to_its_bucket_and_never_mix_with_others(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], location: str, own: dict[str, str], adopted: dict[str, str]
+) -> None:
+    environment = {"HOME": str(tmp_path), **own}
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        install(monkeypatch, "s3://backups/edge")
+        monkeypatch.setattr(os, "environ", environment)
+        with_credentials(location)
+    assert environment == {"HOME": str(tmp_path), **own, **adopted}
+    assert "hidden" not in capsys.readouterr().err
