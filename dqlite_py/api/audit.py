@@ -139,6 +139,12 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEventSpec | None]] = {
     "Maintenance/Downgrade": AuditEventSpec("cluster.downgrade", _downgrade_fields),
     "Maintenance/Snapshot": AuditEventSpec("snapshot.download"),
     "Admin/Snapshot": AuditEventSpec("snapshot.download"),
+    "KeyRestore/ReadHistory": None,
+    "KeyRestore/RestoreKeys": AuditEventSpec(
+        "keys.restore",
+        lambda request: {"selection": request.selection, "source": request.source, "keys": len(request.keys)},
+        lambda response: AuditOutcome.FAILED if response.conflict else AuditOutcome.OK,
+    ),
     "SQL/CreateDatabase": AuditEventSpec("database.create", _QUOTA_FIELDS),
     "SQL/SetQuota": AuditEventSpec("database.set-quota", _QUOTA_FIELDS),
     "SQL/DropDatabase": AuditEventSpec("database.drop", _DATABASE_FIELDS),

@@ -1,4 +1,4 @@
-"""Routes of etcdserverpb.KV: reads, writes, transactions and compaction."""
+"""Routes of etcdserverpb.KV (reads, writes, transactions and compaction) and of dqlite.v1.KeyRestore."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from collections.abc import Awaitable
 from typing import Any
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, root_routes
 from dqlite_py.auth.state import ANONYMOUS_CALLER
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.kv.deleted_values import LazyDeletionResponse
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.kv.restore_service import KeyRestoreService
 from dqlite_py.kv.service import KvService
 from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -53,6 +54,11 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
         make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES),
         make_route(path + "Compact", compact, Access.ROOT),
     ]
+
+
+def restore_routes(service: KeyRestoreService) -> list[Route]:
+    """Return the routes of the KeyRestore service."""
+    return root_routes("dqlite.v1.KeyRestore", ReadHistory=service.read_history, RestoreKeys=service.restore_keys)
 
 
 def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:

@@ -40,12 +40,13 @@ class ServerCallFailed(CallRefused):
     etcd, or with an older version of dqlite-py.
     """
 
-    def __init__(self, target: ServerTarget, cause: str, remedy: str = "", *, is_unimplemented: bool = False) -> None:
+    def __init__(self, target: ServerTarget, cause: str, remedy: str = "", *, code: grpc.StatusCode = grpc.StatusCode.UNKNOWN) -> None:
         super().__init__(f"{target}: {cause}: {remedy}" if remedy else f"{target}: {cause}")
         self.target = target
         self.cause = cause
         self.remedy = remedy
-        self.is_unimplemented = is_unimplemented
+        self.code = code
+        self.is_unimplemented = code is grpc.StatusCode.UNIMPLEMENTED
 
 
 class ServerConnection:
@@ -113,8 +114,7 @@ def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         message = "the server did not respond in time"
     diagnosis = diagnose_error(message, target)
-    unknown = code is grpc.StatusCode.UNIMPLEMENTED
-    return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, is_unimplemented=unknown)
+    return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, code=code)
 
 
 def call_first_available(targets: list[ServerTarget], request: Message) -> tuple[ServerTarget, Any]:

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 
 from dqlite_py import errors
 from dqlite_py.auth.state import Caller
-from dqlite_py.pb import bearer_pb2, sql_pb2
+from dqlite_py.pb import bearer_pb2, restore_pb2, sql_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
 
@@ -44,6 +44,7 @@ class KvCommandKind(IntEnum):
     COMPACT_HASH = 15  # stores the HashKV result for a compact revision; never forwarded
     COMPACT_ROWS = 16  # deletes rows that the compactor found in advance; never forwarded
     WEBHOOK_UPDATE = 17  # changes the table of webhooks; never forwarded
+    RESTORE_KEYS = 18
     # All kinds from here on concern authentication. ``permissions`` authorizes the caller.
     AUTH_ENABLE = 32
     AUTH_DISABLE = 33
@@ -275,6 +276,7 @@ _MESSAGE_TYPES: dict[int, tuple[type[Message], type[Message]]] = {
     KvCommandKind.DOWNGRADE: (rpc.DowngradeRequest, rpc.DowngradeResponse),
     KvCommandKind.CREATE_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
     KvCommandKind.DROP_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
+    KvCommandKind.RESTORE_KEYS: (restore_pb2.RestoreKeysRequest, restore_pb2.RestoreKeysResponse),
     KvCommandKind.AUTH_ENABLE: (rpc.AuthEnableRequest, rpc.AuthEnableResponse),
     KvCommandKind.AUTH_DISABLE: (rpc.AuthDisableRequest, rpc.AuthDisableResponse),
     KvCommandKind.USER_ADD: (rpc.AuthUserAddRequest, rpc.AuthUserAddResponse),

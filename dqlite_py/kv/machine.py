@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from operator import add
 from typing import Any
 
@@ -18,7 +19,7 @@ from dqlite_py import errors
 from dqlite_py.auth import tables as auth_tables
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import AuthState
-from dqlite_py.kv import commands, compaction, indexes, leases, permissions, store, txn
+from dqlite_py.kv import commands, compaction, indexes, leases, permissions, restore, store, txn
 from dqlite_py.kv.commands import (
     MAX_LISTED_LEASES,
     REVOKED_TTL,
@@ -51,7 +52,7 @@ _PART = r"[0-9A-Za-z.-]+"
 _VERSION = re.compile(rf"(\d{{1,4}})\.(\d{{1,4}})(?:\.\d+(?:-{_PART})?(?:\+{_PART})?)?", re.ASCII)
 
 _GROWING_KINDS = frozenset(
-    (KvCommandKind.PUT, KvCommandKind.TXN, KvCommandKind.LEASE_GRANT, KvCommandKind.CREATE_INDEX)
+    (KvCommandKind.PUT, KvCommandKind.TXN, KvCommandKind.LEASE_GRANT, KvCommandKind.CREATE_INDEX, KvCommandKind.RESTORE_KEYS)
 )
 _KINDS_BLOCKED_BY_CORRUPTION = frozenset(
     (
@@ -108,6 +109,7 @@ class EtcdStateMachine:
             KvCommandKind.PUT: self._keys.put,
             KvCommandKind.DELETE_RANGE: self._keys.delete_range,
             KvCommandKind.TXN: self._txn,
+            KvCommandKind.RESTORE_KEYS: partial(restore.write_keys, self._keys),
             KvCommandKind.COMPACT: self._compact,
             KvCommandKind.COMPACT_STEP: self._compact_step,
             KvCommandKind.COMPACT_HASH: self._compact_hash,

@@ -46,6 +46,7 @@ from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.quota import StorageQuota
+from dqlite_py.kv.restore_service import KeyRestoreService
 from dqlite_py.kv.service import AuthCommandWriter, KvService
 from dqlite_py.kv.shrinker import AutoShrinker
 from dqlite_py.lease.service import LeaseService, LeaseStore
@@ -162,9 +163,11 @@ class ServerServices:
         self.kv_service = keys = KvService(
             replica, machine, max_request_bytes=limits.max_request_bytes, max_txn_ops=limits.max_txn_ops, quota=quota
         )
+        restores = KeyRestoreService(replica, machine, quota, limits.max_request_bytes, self._world.clock.now_s)
         kv_maintenance = KeyspaceMaintenance(replica, machine, cluster_version=CLUSTER_VERSION)
         self._routes += [
             *kv.routes(keys, self._headers),
+            *kv.restore_routes(restores),
             *lease.routes(self.lease_service, self._headers, self.gate.run_as_caller),
             *maintenance.MaintenanceHandlers(
                 keys, kv_maintenance, machine, replica, self._headers, quota_bytes=quota_bytes
@@ -177,6 +180,7 @@ class ServerServices:
             compactor.Compactor(replica, machine).run,
             AutoShrinker(replica, machine, self._world.clock.now_s).run,
             self._corruption.run,
+            restores.run,
             *self._auto_compaction(),
         ]
 
