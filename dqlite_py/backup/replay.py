@@ -13,7 +13,7 @@ from dqlite_py.backup.history import HistoryMismatch, WriteChain, mark_of
 from dqlite_py.backup.segments import ArchivedEntry
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused, Tick
 from dqlite_py.backup.storage import create_private_file
-from dqlite_py.kv.commands import decode_kv_metadata
+from dqlite_py.kv.commands import KvEntryMetadata, decode_kv_metadata
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.checksums import page_checksum
@@ -116,16 +116,21 @@ class LogReplayer:
 
     def etcd_revision_after_entry(self, change: ArchivedEntry) -> int:
         """Return the etcd revision that applying the log entry ``change`` would produce."""
+        metadata = self.keyspace_metadata(change)
+        return self.revision if metadata is None else metadata.revision
+
+    def keyspace_metadata(self, change: ArchivedEntry) -> KvEntryMetadata | None:
+        """Return the keyspace's state after the log entry ``change``; None if the entry does not change it."""
         if (
             change.log_index <= self._base.index
             or entries.database_id_of(change.data or b"") != self._etcd_creation_index
         ):
-            return self.revision
+            return None
         content = entries.decode(change.data or b"")
         if isinstance(content, entries.TransactionPartEntry):
             content = content.content  # only the last part has metadata
         assert isinstance(content, entries.FramesEntry)
-        return decode_kv_metadata(content.metadata).revision if content.metadata else self.revision
+        return decode_kv_metadata(content.metadata) if content.metadata else None
 
     def apply(self, change: ArchivedEntry) -> None:
         """Apply one archived log entry to the database files that are being restored.

@@ -124,7 +124,7 @@ def _origin_of(recovery: _Recovery, state: LogReplayer) -> SnapshotOrigin:
     reader, target, point, is_lenient = recovery
     origin, last = state.origin, point.last_index
     if is_lenient and origin.index < last:
-        _require_only_damage(reader.failures)
+        require_only_damage(reader.failures)
         reader.warn(
             f"the newest changes are not recoverable. The result is the state of "
             f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
@@ -152,11 +152,11 @@ def _require_known_end(
         )
     if target.timeline is None and not timeline.parent_and_branch_index[0]:
         # This may be an empty cluster, founded after the disk of the real one was lost.
-        _require_only_damage([error for _, error in inventory.unreadable])
+        require_only_damage([error for _, error in inventory.unreadable])
     end_s = timeline.backup_time_span().until_ms // 1000
     newer = [error for file, error in inventory.unreadable if file.unix_s >= end_s]
     if newer and target.revision is None:
-        _require_only_damage(newer)
+        require_only_damage(newer)
         if not is_lenient:
             raise unrecoverable_time_error(inventory.location, [timeline], None, newer[0].reason)
 
@@ -209,7 +209,7 @@ def is_destination(path: str) -> bool:
     return path.endswith("/") or not s3.split_url(path)[1] or not storage.exists(path)
 
 
-def _require_only_damage(failures: list[SnapshotRefused]) -> None:
+def require_only_damage(failures: list[SnapshotRefused]) -> None:
     """Raise the first of ``failures`` that is an I/O error or a missing decryption key.
 
     Only a damaged file justifies falling back to an older state. With a retry or the right key, the
@@ -265,7 +265,7 @@ def _passes_preflight(recovery: _Recovery, base: ListedSnapshot, parent: str, ti
     if reached < last:
         if not is_lenient:
             raise _unreachable(reader, target)
-        _require_only_damage(reader.failures)
+        require_only_damage(reader.failures)
     preflight.require_space(base.file.path, peak_bytes, parent)
     return True
 

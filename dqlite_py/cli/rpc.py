@@ -40,7 +40,9 @@ class ServerCallFailed(CallRefused):
     etcd, or with an older version of dqlite-py.
     """
 
-    def __init__(self, target: ServerTarget, cause: str, remedy: str = "", *, code: grpc.StatusCode = grpc.StatusCode.UNKNOWN) -> None:
+    def __init__(
+        self, target: ServerTarget, cause: str, remedy: str = "", *, code: grpc.StatusCode = grpc.StatusCode.UNKNOWN
+    ) -> None:
         super().__init__(f"{target}: {cause}: {remedy}" if remedy else f"{target}: {cause}")
         self.target = target
         self.cause = cause

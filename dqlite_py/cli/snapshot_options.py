@@ -11,7 +11,6 @@ import click
 
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
-from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.config.declaration import ENV_PREFIX
 from dqlite_py.config.misspellings import refuse_misspelled_variables
 from dqlite_py.system.escaping import printable
@@ -115,6 +114,3 @@ def _timeline(text: str | None) -> int | None:
 def warn(message: str) -> None:
     """Print a warning on standard error."""
     click.echo(f"dqlite-py: {printable(message)}", err=True)
-
-
-resolve_snapshot_path = find_snapshot

@@ -1,4 +1,4 @@
-"""``dqlite-py snapshot restore``: restore a cluster, or one SQL database, from a backup."""
+"""``dqlite-py snapshot restore``: restore a cluster, one SQL database, or some keys."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from dqlite_py.cli.endpoints import (
     driver_settings,
     parse_endpoints,
 )
+from dqlite_py.cli.key_restore.options import KeyRestoreOptions, key_restore_options
 from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.rpc import call_first_available
+from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
     recovery_target_options,
-    resolve_snapshot_path,
     warn,
 )
 from dqlite_py.client import Connection, Error
@@ -59,7 +60,8 @@ class _UploadOutcome(NamedTuple):
 
 
 @click.command("restore")
-@click.argument("path", metavar="SOURCE")
+@click.argument("path", metavar="[SOURCE]", default="")
+@key_restore_options
 @click.option(
     "--data-dir", default="", metavar="DIR", help="Create this data directory for the first member of a new cluster."
 )
@@ -109,13 +111,18 @@ def restore_command(
     bump_revision: int,
     mark_compacted: bool,
     point: RecoveryTarget,
+    keys: KeyRestoreOptions | None,
     **options: Any,
 ) -> None:
-    """Restore a cluster, or one SQL database, from a backup.
+    """Restore deleted keys, one SQL database, or a whole cluster.
 
     SOURCE is a snapshot file, the name of a snapshot in --dir, a backup directory, or
     s3://BUCKET/PREFIX. From a directory or bucket, the newest undamaged state is restored unless
     --until or --revision selects an earlier one.
+
+    With --namespace, --object or --prefix, the command puts keys back into the running cluster. By
+    default it takes the newest state from before their deletion, from the cluster's history or else
+    from its backups. The content of volumes is not restored. See docs/restore-keys.md.
 
     With --database, the command atomically replaces that SQL database in the running cluster at
     --endpoints. With --data-dir, it needs no server and creates the data directory of a new
@@ -123,15 +130,25 @@ def restore_command(
 
     \b
     Examples:
+      dqlite-py snapshot restore --namespace shop --dry-run
+      dqlite-py snapshot restore --namespace shop --object deployment/web
       dqlite-py snapshot restore backup.zip --database shop --as shop_before
       dqlite-py snapshot restore backup.zip --data-dir n1.dqlite --name n1
     """
+    if keys is not None:
+        from dqlite_py.cli.key_restore.command import restore_keys  # the other snapshot commands do not need it
+
+        backup = RestoreSource(path and find_snapshot(path, directory), point, options["identities"], warn)
+        restore_keys(keys, backup, directory, parse_endpoints(endpoints, tls))
+        return
     if bool(data_dir) == bool(database):
         raise click.UsageError(
-            "pass --data-dir DIR to create a new cluster, or --database NAME to restore one SQL "
-            "database into the running cluster"
+            "pass --data-dir DIR to create a new cluster, or --database NAME, --namespace NAME, --object KIND/NAME "
+            "or --prefix PREFIX to restore into the running cluster"
         )
-    backup = RestoreSource(resolve_snapshot_path(path, directory), point, options.pop("identities"), warn)
+    if not path:
+        raise click.MissingParameter(param_hint="'SOURCE'", param_type="argument")
+    backup = RestoreSource(find_snapshot(path, directory), point, options.pop("identities"), warn)
     if database:
         if bump_revision or mark_compacted:
             raise click.UsageError("--bump-revision and --mark-compacted apply only with --data-dir")
@@ -176,7 +193,7 @@ def _restore_database(
         names = ", ".join(map(printable, by_name))
         has = f"it contains: {names}" if names else "it contains only etcd keys"
         if database == PRIMARY_DATABASE:
-            has += "; to restore the etcd keys, create a new cluster with --data-dir"
+            has += "; to restore the etcd keys, pass --prefix, or create a new cluster with --data-dir"
         raise SnapshotRefused(reason=f"no SQL database {printable(database)} in {printable(path)}; {has}")
     saved = by_name[database]
     with scratch.temporary_directory(size_bytes=saved.size_bytes) as place:

@@ -52,7 +52,13 @@ _PART = r"[0-9A-Za-z.-]+"
 _VERSION = re.compile(rf"(\d{{1,4}})\.(\d{{1,4}})(?:\.\d+(?:-{_PART})?(?:\+{_PART})?)?", re.ASCII)
 
 _GROWING_KINDS = frozenset(
-    (KvCommandKind.PUT, KvCommandKind.TXN, KvCommandKind.LEASE_GRANT, KvCommandKind.CREATE_INDEX, KvCommandKind.RESTORE_KEYS)
+    (
+        KvCommandKind.PUT,
+        KvCommandKind.TXN,
+        KvCommandKind.LEASE_GRANT,
+        KvCommandKind.CREATE_INDEX,
+        KvCommandKind.RESTORE_KEYS,
+    )
 )
 _KINDS_BLOCKED_BY_CORRUPTION = frozenset(
     (

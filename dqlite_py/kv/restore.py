@@ -16,11 +16,11 @@ _PAGE_BYTES: Final = 1 << 20
 _ROW_OVERHEAD_BYTES: Final = 200  # limits the number of small rows in a page
 
 # Both queries filter on the index, and read only the matching rows from the table.
-_COLUMNS = "row.key, row.id, row.create_revision, row.version, row.lease, {value}"
-_FILTER = "{interval} AND id<? AND (key>?1 OR id>=?) AND instr(key, ?)"
-_ALL_VERSIONS = f"SELECT {_COLUMNS} FROM revisions AS row INDEXED BY revisions_key WHERE {_FILTER} ORDER BY key, id"
-_LIVE_VERSIONS = f"""SELECT {_COLUMNS} FROM (SELECT MAX(id) AS id FROM revisions INDEXED BY revisions_key
-    WHERE {_FILTER} GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT -1) AS live
+_COLUMNS = "row.key, row.id, row.create_revision, row.version, row.lease, "
+_FILTER = " AND id<? AND (key>?1 OR id>=?) AND instr(key, ?)"
+_ALL_VERSIONS = "SELECT {columns} FROM revisions AS row INDEXED BY revisions_key WHERE {filter} ORDER BY key, id"
+_LIVE_VERSIONS = """SELECT {columns} FROM (SELECT MAX(id) AS id FROM revisions INDEXED BY revisions_key
+    WHERE {filter} GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT -1) AS live
     CROSS JOIN revisions AS row ON row.id=live.id"""
 
 
@@ -30,12 +30,13 @@ def read_history(request: pb.ReadHistoryRequest, view: RevisionView) -> pb.ReadH
     revision = request.revision or view.revision
     if not view.compact_revision <= revision <= view.revision:
         return page
-    range_end = request.range_end or request.key + b"\0"
-    page.next_key = store.key_after_skipping_rows(view.session, request.key, range_end, _PAGE_SCANNED_ROWS) or b""
-    interval, bounds = store.range_condition(request.key, page.next_key or range_end)
+    start = request.key or b"\0"  # the lowest key
+    range_end = request.range_end or start + b"\0"
+    page.next_key = store.key_after_skipping_rows(view.session, start, range_end, _PAGE_SCANNED_ROWS) or b""
+    interval, bounds = store.range_condition(start, page.next_key or range_end)
     query = _ALL_VERSIONS if request.all_versions else _LIVE_VERSIONS
     rows = view.session.execute(
-        query.format(interval=interval, value="NULL" if request.keys_only else "row.value"),
+        query.format(columns=_COLUMNS + ("NULL" if request.keys_only else "row.value"), filter=interval + _FILTER),
         (*bounds, store.first_row_id_after_revision(revision), request.position, request.substring),
     )
     size_bytes = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from typing import Final
 
 from dqlite_py.auth.state import Caller
@@ -33,11 +34,11 @@ class RevisionAges:
         if not self._samples or revision > self._samples[-1][0]:
             self._samples.append((revision, now_s))
         if len(self._samples) > _MAX_SAMPLES:
-            kept = [self._samples.pop()]
-            for number, seen_s in reversed(self._samples):
-                if kept[-1][1] - seen_s >= _AGE_PRECISION * (now_s - seen_s):
-                    kept.append((number, seen_s))
-            self._samples = kept[::-1]
+            kept = self._samples[:1]
+            for sample, (_, next_s) in pairwise(self._samples[1:]):
+                if next_s - kept[-1][1] > _AGE_PRECISION * (now_s - next_s):
+                    kept.append(sample)
+            self._samples = [*kept, self._samples[-1]]
 
     def min_age_s(self, revision: int, now_s: float) -> float:
         """Return a lower bound for the time since ``revision`` was the current one."""

@@ -82,6 +82,7 @@ EXPECTED = {
         "etcdserverpb.Maintenance/Downgrade",
         *(f"dqlite.v1.SQL/{name}" for name in ("CreateDatabase", "SetQuota", "DropDatabase")),
         *(f"dqlite.v1.BearerTokens/{name}" for name in ("IssueToken", "ListTokens", "RevokeToken")),
+        *(f"dqlite.v1.KeyRestore/{name}" for name in ("ReadHistory", "RestoreKeys")),
         *(f"dqlite.v1.Webhooks/{name}" for name in ("SetWebhook", "ResetWebhook", "RemoveWebhook", "ListWebhooks")),
     },
 }
@@ -92,6 +93,7 @@ def every_route() -> dict[str, Route]:
     some = Mock()
     served = [
         *kv.routes(some, some),
+        *kv.restore_routes(some),
         *lease.routes(some, some),
         *cluster.routes(some, some),
         *maintenance.MaintenanceHandlers(some, some, some, some, some, quota_bytes=0).routes(),

@@ -28,7 +28,7 @@ from dqlite_py.cluster.join_protocol import (
     make_join_prover,
 )
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.pb import admin_pb2, join_pb2, lock_pb2
+from dqlite_py.pb import admin_pb2, join_pb2, lock_pb2, restore_pb2
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -251,10 +251,13 @@ async def keys_and_leases(leader: ServedReplica) -> Change:
         await member.call("KV/Put", put(b"to-delete"))
         revision = (await member.call("KV/Put", put(b"new"))).header.revision
         absent = rpc.Compare(key=b"new", target=rpc.Compare.VERSION, version=0)
+        if_absent = restore_pb2.RestoreKeysRequest(conditions=[{"key": b"new"}])
         renew, time_to_live = rpc.LeaseKeepAliveRequest, rpc.LeaseTimeToLiveRequest
         return [
             Row("KV/Range", rpc.RangeRequest(key=b"new"), lambda got: got.count == 1),
             Row("KV/Range", rpc.RangeRequest(key=b"gone"), lambda got: got.count == 0),
+            Row("KeyRestore/ReadHistory", restore_pb2.ReadHistoryRequest(key=b"new"), lambda got: got.versions),
+            Row("KeyRestore/RestoreKeys", if_absent, lambda got: got.conflict == b"new"),
             Row("KV/RangeStream", rpc.RangeRequest(key=b"new", revision=revision)),
             Row("KV/Put", put(b"leased", lease=NEW_LEASE)),
             Row("KV/Put", put(b"leased", lease=OLD_LEASE), errors.LeaseNotFound),

@@ -1,0 +1,1 @@
+"""Restore of keys and Kubernetes objects into a running cluster."""

@@ -1,0 +1,130 @@
+"""Kubernetes' encryption at rest: whether the API server can read an old value, and re-encryption.
+
+k3s keeps its encryption keys in the datastore, encrypted with its token. Each state of the keyspace
+therefore has the keys for its own Secrets. Plaintext and keys stay in this process's memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from base64 import b64decode
+from collections.abc import Sequence
+from functools import cache, cached_property
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.padding import PKCS7
+
+from dqlite_py.cli.installer.k3s import bootstrap_key
+from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
+from dqlite_py.kubernetes import StoredObject, encryption_header, parse_object, prefix_of
+from dqlite_py.pb.kv_pb2 import KeyValue
+
+_AES_CBC: Final = b"k8s:enc:aescbc:v1:"
+_BLOCK_BYTES: Final = 16
+_NONCE_BYTES: Final = 12
+_TOKEN_ROUNDS: Final = 4096
+
+
+class Keyring:
+    """The encryption keys of k3s in one state of the keyspace. It is empty without a matching token."""
+
+    def __init__(self, keyspace: Keyspace, tokens: Sequence[str]) -> None:
+        self.keyspace = keyspace
+        self._tokens = tokens
+
+    @cached_property
+    def keys(self) -> dict[bytes, bytes]:
+        """The keys, by the header of the values that they encrypt."""
+        for token in self._tokens:
+            if stored := self.keyspace.get(bootstrap_key(token).encode()):
+                try:
+                    return _read_keys(stored.value, token)
+                except (InvalidTag, ValueError, LookupError, TypeError):
+                    reason = f"k3s's bootstrap data in {self.keyspace.name} is damaged or has an unknown format"
+                    raise RestoreRefused(reason=reason) from None
+        return {}
+
+    def parse(self, value: bytes) -> StoredObject | None:
+        """Decrypt a value if necessary, and parse it. Return None if either is impossible."""
+        header = encryption_header(value)
+        if not (header.startswith(_AES_CBC) and header in self.keys):
+            return parse_object(value)
+        data, padding = value[len(header) :], PKCS7(8 * _BLOCK_BYTES).unpadder()
+        try:
+            cipher = Cipher(algorithms.AES(self.keys[header]), modes.CBC(data[:_BLOCK_BYTES])).decryptor()
+            padded = cipher.update(data[_BLOCK_BYTES:]) + cipher.finalize()
+            return parse_object(padding.update(padded) + padding.finalize())
+        except ValueError:
+            return None
+
+    def encrypt(self, header: bytes, plaintext: bytes) -> bytes:
+        """Encrypt an object with the AES-CBC key that ``header`` names. An empty header means no encryption."""
+        if not header:
+            return plaintext
+        vector, padding = os.urandom(_BLOCK_BYTES), PKCS7(8 * _BLOCK_BYTES).padder()
+        cipher = Cipher(algorithms.AES(self.keys[header]), modes.CBC(vector)).encryptor()
+        return header + vector + cipher.update(padding.update(plaintext) + padding.finalize()) + cipher.finalize()
+
+
+def _read_keys(bootstrap: bytes, token: str) -> dict[bytes, bytes]:
+    salt, _, encoded = bootstrap.partition(b":")
+    sealed, key = b64decode(encoded), hashlib.pbkdf2_hmac("sha1", token.encode(), salt, _TOKEN_ROUNDS, 32)
+    files = json.loads(AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], None))
+    if "EncryptionConfig" not in files:
+        return {}
+    return {
+        f"k8s:enc:{name}:v1:{one['name']}:".encode(): b64decode(one["secret"])
+        for resource in json.loads(b64decode(files["EncryptionConfig"]["Content"]))["resources"]
+        for provider in resource["providers"]
+        for name, settings in provider.items()
+        for one in settings.get("keys", ())
+    }
+
+
+class Reencrypter:
+    """Converts old values to the encryption that the API server uses now."""
+
+    def __init__(self, source: Keyring, cluster: Keyring) -> None:
+        self._source = source
+        self._cluster = cluster
+        self.newest = cache(self._find_newest)
+        self._is_key_unchanged = cache(self._has_unchanged_value)
+
+    def convert(self, kind: str, old_value: bytes, content: StoredObject | None) -> bytes | None:
+        """Return the value to write, or None if no value is known to be readable.
+
+        ``content`` is the object to write, if ``old_value`` could be decrypted.
+        """
+        old_header, newest = encryption_header(old_value), self.newest(kind)
+        if newest is None:
+            return content.value if content and not old_header else None
+        header = encryption_header(newest.value)
+        if content and (not header or self._cluster.parse(newest.value)):
+            return self._cluster.encrypt(header, content.value)
+        is_damaged = content is None and header.startswith(_AES_CBC) and header in self._source.keys
+        if header != old_header or is_damaged:
+            return None
+        key = self._source.keys.get(header)
+        is_same_key = key is not None and key == self._cluster.keys.get(header)
+        return old_value if is_same_key or self._is_key_unchanged(kind, header) else None
+
+    def _find_newest(self, kind: str) -> KeyValue | None:
+        """Return the object of a kind that was written last, which shows the current storage format."""
+        keyspace = self._cluster.keyspace
+        return max(keyspace.scan(prefix_of(kind)), key=lambda one: one.mod_revision, default=None)
+
+    def _has_unchanged_value(self, kind: str, header: bytes) -> bool:
+        """Return whether the cluster still has one of the source's values with this header.
+
+        The name of a key proves nothing, because all k3s clusters give their first key the same name.
+        """
+        for old in self._source.keyspace.scan(prefix_of(kind)):
+            current = self._cluster.keyspace.get(old.key) if old.value.startswith(header) else None
+            if current and current.value == old.value:
+                return True
+        return False

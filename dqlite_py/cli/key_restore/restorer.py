@@ -1,0 +1,131 @@
+"""The execution of a restore: conditional commits, which are safe to retry and to repeat."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from dqlite_py import kubernetes
+from dqlite_py.cli.key_restore.encryption import Keyring
+from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
+from dqlite_py.cli.key_restore.objects import ObjectPlanner
+from dqlite_py.cli.key_restore.observed import ObservedKeys
+from dqlite_py.cli.key_restore.options import KeyRestoreOptions
+from dqlite_py.cli.key_restore.selection import Selection
+from dqlite_py.cli.key_restore.sources import Source
+from dqlite_py.cli.key_restore.steps import EXISTS_NOTE, LEASE_NOTE, UNCHANGED_NOTE, Action, Step, split_into_commits
+from dqlite_py.pb.kv_pb2 import KeyValue
+from dqlite_py.pb.restore_pb2 import RestoreKeysRequest, RestoreKeysResponse
+from dqlite_py.system.escaping import printable
+
+WAVE_DELAY_S: Final = 1.0  # for the garbage collector's watches to deliver the previous wave
+_MAX_PLANS_WITHOUT_PROGRESS: Final = 10
+
+
+@dataclass(slots=True)
+class Restorer:
+    """Restores a selection from a source into the cluster."""
+
+    selection: Selection
+    source: Source
+    cluster: Keyspace
+    send: Callable[[RestoreKeysRequest], RestoreKeysResponse]
+    tokens: Sequence[str]
+    options: KeyRestoreOptions
+
+    def run(self) -> Iterator[list[Step]]:
+        """Yield the steps of each commit once it is durable. Raises RestoreRefused, and the errors of ``send``."""
+        max_bytes = self.cluster.status().max_request_bytes
+        source = Keyring(self.source.keyspace, self.tokens)
+        keyspaces = (self.cluster, source.keyspace)
+        has_objects = bool(self.selection.kind) or any(one.get(kubernetes.SYSTEM_NAMESPACE_KEY) for one in keyspaces)
+        if has_objects:
+            objects = [one for one in self.selection.read(source) if _is_object(one.key)]
+            yield from self._restore_objects(objects, source, max_bytes)
+        if not self.selection.kind:
+            keys = (one for one in self.selection.read(source) if not (has_objects and _is_object(one.key)))
+            steps = (_plain_step(one, max_bytes, is_kubernetes=has_objects) for one in keys)
+            yield from map(self._restore_plain_keys, split_into_commits(steps, max_bytes))
+
+    def _restore_plain_keys(self, steps: list[Step]) -> list[Step]:
+        """Commit independent keys. A key that a client writes meanwhile keeps the client's value."""
+        present = self.cluster.get_adjacent(step.key for step in steps)
+        for step in steps:
+            if step.writes and (current := present.get(step.key)):
+                if current.value == step.writes[step.key] and not (current.lease and self.options.replace):
+                    step.cancel(Action.KEEP, UNCHANGED_NOTE)
+                elif self.options.replace:
+                    step.action = Action.REPLACE
+                else:
+                    step.cancel(Action.KEEP, EXISTS_NOTE)
+        revisions, _ = self._commit(steps, lambda key: present[key].mod_revision if key in present else 0)
+        for step in steps:
+            if revisions.get(step.key) == 0:
+                step.cancel(Action.KEEP, "a client changed it during the restore")
+        return steps
+
+    def _restore_objects(self, objects: Sequence[KeyValue], source: Keyring, max_bytes: int) -> Iterator[list[Step]]:
+        """Commit objects, and plan the remaining ones again whenever the cluster has changed under a plan."""
+        finished: set[bytes] = set()
+        futile_plans, conflict = 0, b""
+        while futile_plans < _MAX_PLANS_WITHOUT_PROGRESS:
+            observed = ObservedKeys(Keyring(self.cluster, self.tokens))
+            waves = ObjectPlanner(source, observed, max_bytes, replace=self.options.replace).plan(objects, finished)
+            futile_plans, conflict = futile_plans + 1, b""
+            for steps in self._paced_commits(waves, max_bytes):
+                revisions, conflict = self._commit(steps, observed.revision)
+                # After a lost response, the retry conflicts with the keys of the first attempt.
+                done = [step for step in steps if not conflict or revisions.get(step.key)]
+                finished.update(step.key for step in done)
+                yield done
+                if conflict:
+                    self._let_controllers_catch_up()
+                    break
+                observed.record_writes(revisions)
+                futile_plans = 0
+            if not conflict:
+                return
+        raise RestoreRefused(reason=f"{_label(conflict)} keeps changing. Stop the client that writes it")
+
+    def _paced_commits(self, waves: Iterable[list[Step]], max_bytes: int) -> Iterator[list[Step]]:
+        for number, wave in enumerate(waves):
+            if number:
+                self._let_controllers_catch_up()
+            yield from split_into_commits(wave, max_bytes)
+
+    def _let_controllers_catch_up(self) -> None:
+        if not self.options.dry_run:
+            time.sleep(WAVE_DELAY_S)
+
+    def _commit(self, steps: Sequence[Step], revision_of: Callable[[bytes], int]) -> tuple[dict[bytes, int], bytes]:
+        """Return each key's new revision, which is 0 if it was not written, and the key of a failed condition."""
+        writes = {key: value for step in steps for key, value in step.writes.items()}
+        if self.options.dry_run or not writes:
+            return {}, b""
+        request = RestoreKeysRequest(selection=str(self.selection), source=printable(str(self.source)))
+        for key, value in writes.items():
+            request.keys.add(key=key, value=value, mod_revision=revision_of(key))
+        for key in sorted({key for step in steps for key in step.conditions}):
+            request.conditions.add(key=key, mod_revision=revision_of(key))
+        response = self.send(request)
+        return dict(zip(writes, response.revisions, strict=True)), response.conflict
+
+
+def _is_object(key: bytes) -> bool:
+    return key.startswith(kubernetes.REGISTRY_PREFIX) and not kubernetes.is_internal(key)
+
+
+def _label(key: bytes) -> str:
+    return key.decode(errors="backslashreplace")
+
+
+def _plain_step(old: KeyValue, max_bytes: int, *, is_kubernetes: bool) -> Step:
+    step = Step(old.key, _label(old.key), Action.RESTORE, writes={old.key: old.value})
+    if old.lease:
+        step.cancel(Action.SKIP, LEASE_NOTE)
+    elif is_kubernetes and kubernetes.is_internal(old.key):
+        step.cancel(Action.SKIP, "it is internal state of Kubernetes or k3s")
+    step.refuse_if_larger(max_bytes)
+    return step

@@ -1,0 +1,83 @@
+"""A keyspace in memory, which serves the calls of a restore with the server's own queries."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+import apsw
+
+from dqlite_py.cli.main import main
+from dqlite_py.kv import leases, restore, store
+from dqlite_py.pb import restore_pb2, rpc_pb2
+
+LEASE = 7
+
+
+class Report(NamedTuple):
+    """The exit code and the output of a restore."""
+
+    code: int
+    output: str
+    errors: str
+
+    def listed(self, action: str) -> list[str]:
+        return re.findall(rf"^{action} +(.*?)(?:: .*)?$", self.output, re.MULTILINE)
+
+    def note(self, label: str) -> str:
+        return re.search(rf"^\w+ +{re.escape(label)}: (.*)", self.output, re.MULTILINE)[1]
+
+
+def run_restore(capsys, *words) -> Report:
+    """Run ``snapshot restore`` in this process."""
+    capsys.readouterr()
+    return Report(main(["snapshot", "restore", *map(str, words)]), *capsys.readouterr())
+
+
+class MemoryCluster:
+    def __init__(self, directory, capsys):
+        self.directory, self._capsys = directory, capsys
+        self._session, self.writer = apsw.Connection(":memory:"), store.KeyWriter()
+        store.create_tables(self._session)
+        leases.insert_lease(self._session, LEASE, 60)
+        self.compact_revision, self.max_request_bytes = store.NEVER_COMPACTED, 1 << 20
+        self.commits: list[list[bytes]] = []
+        self.before_commit = lambda _request: None
+
+    def close(self):
+        self._session.close()
+
+    def put(self, key, value, lease=0):
+        self.writer.begin_request()
+        return self.writer.write_key(self._session, key, value, lease)
+
+    def delete(self, *keys):
+        for key in keys:
+            self.writer.begin_request()
+            self.writer.delete_range(self._session, rpc_pb2.DeleteRangeRequest(key=key))
+
+    def state(self):
+        rows = store.select_range(self._session, b"\0", b"\0", store.UNBOUNDED_ID, with_value=True)
+        return {row.key: row.value for row in rows}
+
+    def restore(self, *words) -> Report:
+        unused = f"--endpoints=unix://{self.directory.parent}/none"
+        return run_restore(self._capsys, unused, f"--dir={self.directory}", *words)
+
+    def call(self, request):
+        if isinstance(request, rpc_pb2.StatusRequest):
+            return rpc_pb2.StatusResponse()
+        if isinstance(request, restore_pb2.RestoreKeysRequest):
+            self.before_commit(request)
+            return self.commit(request)
+        view = store.RevisionView(self._session, store.UNBOUNDED_ID, self.writer.revision, self.compact_revision)
+        page = restore.read_history(request, view)
+        page.max_request_bytes = self.max_request_bytes
+        return page
+
+    def commit(self, request):
+        restore.validate_restore(request, self.max_request_bytes)
+        response = restore.write_keys(self.writer, self._session, request)
+        if not response.conflict:
+            self.commits.append([one.key for one in request.keys])
+        return response

@@ -1,0 +1,325 @@
+"""The rules for restoring Kubernetes objects, in one process. ``make k3s`` checks them against real k3s."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from base64 import b64encode
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from dqlite_py import kubernetes
+from dqlite_py.cli.installer.k3s import bootstrap_key
+from dqlite_py.cli.key_restore.addresses import addresses_of
+from dqlite_py.cli.key_restore.encryption import Keyring
+from dqlite_py.cli.key_restore.keyspace import Keyspace
+from dqlite_py.kubernetes import NODE_PORTS_KEY, encode_object, key_of, parse_object, plural
+from dqlite_py.pb import kubernetes_pb2 as pb
+from tests.cli.key_restore.memory_cluster import LEASE
+
+SHOP = b"/registry/namespaces/shop"
+TILL = b"/registry/example.test/tills/shop/one"
+TILLS = key_of(kubernetes.DEFINITIONS, "tills.example.test").encode()
+TERMINATING = {"deletion_timestamp": {"seconds": 1}}
+TYPES = {"Service": pb.Service, "ServiceCIDR": pb.ServiceCidr}
+TYPES |= {"PersistentVolume": pb.Volume, "PersistentVolumeClaim": pb.Claim}
+
+
+def add(cluster, kind, path, *, owner=b"", spec=None, version="v1", header=b"", **metadata):
+    """Store a built-in object at ``[NAMESPACE/]NAME``, and return its key."""
+    namespace, _, name = path.rpartition("/")
+    body = TYPES.get(kind, pb.Object)(metadata={"uid": f"{kind}/{path}", **metadata}, **{"spec": spec} if spec else {})
+    if owner:
+        found, owner_name = read(cluster, owner), kubernetes.parse_key(owner).name
+        body.metadata.owner_references.add(
+            api_version=found.api_version, kind=found.kind, name=owner_name, uid=found.metadata.uid
+        )
+    key = key_of(plural(kind), name, namespace).encode()
+    cluster.put(key, keyring(cluster).encrypt(header, encode_object(version, kind, body)))
+    return key
+
+
+def keyring(cluster):
+    return Keyring(Keyspace(cluster.call, ""), ["token", "new-token"])
+
+
+def read(cluster, key):
+    return keyring(cluster).parse(cluster.state()[key])
+
+
+def define_tills(cluster, version="v1", scope="Namespaced", schema=None, **metadata):
+    spec = {"names": {"kind": "Till"}, "scope": scope, "versions": [{"name": version, "schema": schema}]}
+    document = {"apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "CustomResourceDefinition", "spec": spec}
+    cluster.put(TILLS, json.dumps({**document, "metadata": {"uid": "tills", **metadata}}).encode())
+
+
+def add_till(cluster):
+    define_tills(cluster)
+    cluster.put(TILL, b'{"apiVersion": "example.test/v1", "kind": "Till", "metadata": {"uid": "till"}}')
+
+
+def add_web(cluster):
+    deployment = add(cluster, "Deployment", "shop/web", generation=1)
+    replicas = add(cluster, "ReplicaSet", "shop/web-1", owner=deployment)
+    return deployment, replicas, add(cluster, "Pod", "shop/web-1-a", owner=replicas)
+
+
+def delete_shop(cluster):
+    """Delete the namespace as Kubernetes does, and return the earlier state."""
+    before = cluster.state()
+    add(cluster, "Namespace", "shop", **TERMINATING)
+    cluster.delete(*(key for key in before if b"/shop/" in key), SHOP)
+    return before
+
+
+@pytest.fixture(autouse=True)
+def _namespaces(cluster):
+    for name in ("kube-system", "shop", "shop-2"):
+        add(cluster, "Namespace", name)
+
+
+def test_a_namespace_returns_unchanged_and_owners_return_first(cluster):
+    deployment, replicas, pod = add_web(cluster)
+    add_till(cluster)
+    owned, account = add(cluster, "ConfigMap", "shop/a", owner=TILL), add(cluster, "ServiceAccount", "shop/default")
+    outside = add(cluster, "ConfigMap", "shop-2/shop")
+    dying = add(cluster, "Pod", "shop/dying", **TERMINATING)
+    cluster.put(event := b"/registry/events/shop/e", b"", LEASE)
+    before = delete_shop(cluster)
+    cluster.delete(outside)
+    report = cluster.restore("-n", "shop")
+    assert report.code == 0
+    assert "volumes" in report.output
+    assert cluster.state() == {key: before[key] for key in before.keys() - {outside, dying, event}}
+    assert cluster.commits == [[SHOP, account, deployment, replicas, TILL, owned], [pod]]
+
+
+@pytest.mark.parametrize("commits", range(1, 4))
+def test_an_interrupted_restore_is_finished_by_repeating_it(cluster, commits):
+    def interrupt(_request):
+        if len(cluster.commits) == commits:
+            raise KeyboardInterrupt
+
+    add_web(cluster)
+    for number in range(9):
+        add(cluster, "ConfigMap", f"shop/{number}")
+    before, cluster.max_request_bytes, cluster.before_commit = delete_shop(cluster), 1024, interrupt
+    assert cluster.restore("-n", "shop").code == 1
+    cluster.before_commit = cluster.commit  # each response is lost once
+    assert cluster.restore("-n", "shop").code == 0
+    assert cluster.state() == before
+
+
+def test_a_terminating_namespace_is_refused_even_if_its_deletion_begins_after_the_plan(cluster):
+    cluster.delete(add(cluster, "ConfigMap", "shop/a"))
+    cluster.before_commit = lambda _: add(cluster, "Namespace", "shop", **TERMINATING)
+    for words in (["--object=cm/a"], [], ["--replace"]):
+        report = cluster.restore("-n", "shop", *words)
+        assert (report.code, cluster.commits) == (1, [])
+        assert "kubectl describe namespace shop" in report.errors
+
+
+def test_objects_deleted_from_a_restored_namespace_return_in_their_newest_state(cluster):
+    deployment, replicas, pod = add_web(cluster)
+    delete_shop(cluster)
+    cluster.restore("-n", "shop")
+    settings = add(cluster, "ConfigMap", "shop/later")
+    before = cluster.state()
+    cluster.delete(settings, pod)
+    add(cluster, "Deployment", "shop/web", generation=1, name="a change of its status")
+    cluster.delete(deployment, replicas, add(cluster, "Pod", "shop/web-1-b", owner=replicas))
+    cluster.restore("-n", "shop")
+    assert cluster.state() == before
+
+
+@pytest.mark.parametrize("name", ["deploy/web", "Deployment.apps/web", "rs/web-1", "pods/web-1-a"])
+def test_an_object_returns_with_its_dependents_and_what_it_depends_on(cluster, name):
+    web = add_web(cluster)
+    add(cluster, "ConfigMap", "shop/web")
+    delete_shop(cluster)
+    assert cluster.restore("-n", "shop", "--object", name).code == 0
+    assert [key for commit in cluster.commits for key in commit] == [SHOP, *web]
+
+
+def test_a_running_pod_returns_with_its_replica_set_which_adopts_it(cluster):
+    deployment, replicas, key = add_web(cluster)
+    pod = read(cluster, key)
+    with pod.edit(pb.Pod) as fields:
+        fields.status.phase, fields.metadata.owner_references[0].api_version = "Running", "apps/v1"
+    cluster.put(key, pod.value)
+    cluster.delete(deployment, replicas, key)
+    cluster.restore("-n", "shop", "--object=pod/web-1-a")
+    assert cluster.commits == [[deployment, replicas, key]]
+    assert not read(cluster, key).metadata.owner_references
+
+
+def test_a_recreated_owner_adopts_its_dependents_and_keeps_its_uid_when_replaced(cluster):
+    deployment, replicas, _ = add_web(cluster)
+    delete_shop(cluster)
+    add(cluster, "Namespace", "shop", uid="new")
+    add(cluster, "Deployment", "shop/web", uid="recreated", generation=4, name="other")
+    assert "deployments/shop/web" in cluster.restore("-n", "shop").listed("kept")
+    assert read(cluster, replicas).metadata.owner_references[0].uid == "recreated"
+    assert "deployments/shop/web" in cluster.restore("-n", "shop", "--replace").listed("replaced")
+    assert read(cluster, deployment).metadata == pb.Metadata(uid="recreated", generation=5)
+
+
+def test_objects_that_own_each_other_return_together(cluster):
+    second = add(cluster, "ConfigMap", "shop/b", owner=add(cluster, "ConfigMap", "shop/a"))
+    add(cluster, "ConfigMap", "shop/a", owner=second)
+    before = delete_shop(cluster)
+    cluster.restore("-n", "shop")
+    assert (cluster.state(), len(cluster.commits)) == (before, 1)
+
+
+@pytest.mark.parametrize("words", ["-n shop", "--object crd/tills.example.test", "--prefix /registry/example.test/"])
+def test_a_deleted_definition_returns_before_its_resources(cluster, words):
+    add_till(cluster)
+    before = cluster.state()
+    define_tills(cluster, deletionTimestamp="2026-01-01T00:00:00Z")
+    cluster.delete(TILL, TILLS)
+    assert cluster.restore(*words.split()).code == 0
+    assert (cluster.state(), cluster.commits) == (before, [[TILLS, TILL]])
+
+
+@pytest.mark.parametrize("change", [{"version": "v2"}, {"scope": "Cluster"}, {"deletionTimestamp": "now"}])
+def test_a_resource_that_its_definition_cannot_read_is_refused_with_its_dependents(cluster, change):
+    add_till(cluster)
+    add(cluster, "ConfigMap", "shop/a", owner=TILL)
+    delete_shop(cluster)
+    define_tills(cluster, **change)
+    report = cluster.restore("-n", "shop", "--replace")
+    assert (report.code, cluster.commits) == (1, [[SHOP]])
+    assert sorted(report.listed("refused")) == ["configmaps/shop/a", "tills.example.test/shop/one"]
+
+
+def test_a_prefix_restores_no_unreadable_object_and_no_internal_state(cluster):
+    keys = [b"/registry/pods/shop/junk", b"/registry/pods/a/b/c", b"/bootstrap/1", b"compact_rev_key", NODE_PORTS_KEY]
+    for key in keys:
+        cluster.put(key, b"junk")
+    cluster.delete(*keys, add(cluster, "CronJob", "shop/old", version="batch/v2alpha1"))
+    report = cluster.restore("--prefix=")
+    assert (report.listed("refused"), cluster.commits) == (["cronjobs/shop/old", "pods/shop/junk"], [])
+
+
+# --- Services -------------------------------------------------------------------------------------
+def add_service(cluster, path, ip, port):
+    return add(cluster, "Service", path, spec={"cluster_ip": ip, "cluster_ips": [ip], "ports": [{"node_port": port}]})
+
+
+def set_bitmap(cluster, key, text, bitmap=b""):
+    cluster.put(key, encode_object("v1", "RangeAllocation", pb.RangeAllocation(range=text, bitmap=bitmap)))
+
+
+@pytest.mark.parametrize(("network", "length"), [("10.43.0.", 29), ("fd00::", 125)])
+@pytest.mark.parametrize("uses_bitmap", [False, True])
+def test_services_reserve_their_addresses_or_get_free_ones(cluster, network, length, uses_bitmap):
+    def take_addresses(_request):
+        cluster.before_commit = lambda _: None
+        add_service(cluster, "shop-2/new", f"{network}1", 30000)
+        set_bitmap(cluster, NODE_PORTS_KEY, "30000-30009", b"\1")
+
+    set_bitmap(cluster, NODE_PORTS_KEY, "30000-30009")
+    if uses_bitmap:
+        set_bitmap(cluster, kubernetes.SERVICE_IPS_KEYS[0], f"{network}0/{length}")
+    else:
+        add(cluster, "ServiceCIDR", "kubernetes", spec={"cidrs": [f"{network}0/{length}"]})
+    first = add_service(cluster, "shop/a", f"{network}1", 30000)
+    second = add_service(cluster, "shop/b", f"{network}6", 30009)
+    before, cluster.before_commit, cluster.max_request_bytes = delete_shop(cluster), take_addresses, 1024
+    assert "30008" in cluster.restore("-n", "shop").note("services/shop/a")
+    free = 7 if ":" in network else 5
+    assert addresses_of(read(cluster, first)) == [f"{network}{free}", 30008]
+    assert cluster.state()[second] == before[second]
+    assert read(cluster, NODE_PORTS_KEY).read(pb.RangeAllocation).bitmap == b"\3\1"
+    if uses_bitmap:
+        (bits,) = read(cluster, kubernetes.SERVICE_IPS_KEYS[0]).read(pb.RangeAllocation).bitmap
+        assert bits == 1 << 5 | 1 << free - 1
+    else:
+        assert read(cluster, key_of("ipaddresses", f"{network}6").encode()).read(pb.IpAddress).spec.parent.name == "b"
+
+
+def test_a_service_is_refused_if_no_port_is_free(cluster):
+    set_bitmap(cluster, NODE_PORTS_KEY, "30000-30001", b"\3")
+    cluster.delete(add_service(cluster, "shop/a", "None", 30000))
+    assert cluster.restore("-n", "shop").listed("refused") == ["services/shop/a"]
+
+
+# --- volumes --------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("policy", "holder", "bound_to"),
+    [
+        ("Retain", "claim", "disk"),
+        ("Retain", "", "disk"),
+        ("Retain", None, "disk"),
+        ("Retain", "another", ""),
+        ("Delete", None, ""),
+        ("Delete", "claim", None),
+    ],
+)
+def test_a_claim_keeps_only_a_volume_that_is_still_its_own(cluster, policy, holder, bound_to):
+    volume = add(cluster, "PersistentVolume", "disk", spec={"reclaim_policy": policy, "claim": {"uid": "claim"}})
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data", uid="claim", spec={"volume_name": "disk"})
+    delete_shop(cluster)
+    add(cluster, "PersistentVolume", "disk", spec={"reclaim_policy": policy, "claim": {"uid": holder}})
+    if holder is None:
+        cluster.delete(volume)
+    assert cluster.restore("-n", "shop").code == (bound_to is None)
+    assert (read(cluster, claim).read(pb.Claim).spec.volume_name if claim in cluster.state() else None) == bound_to
+    assert (volume in cluster.state()) == (holder is not None or policy == "Retain")
+
+
+# --- Secrets --------------------------------------------------------------------------------------
+def set_encryption_key(cluster, name, token="token"):
+    """Give k3s a new key and re-encrypt its own Secret. Return the header of encrypted values."""
+    keys = [{"name": name, "secret": b64encode(os.urandom(32)).decode()}]
+    config = json.dumps({"resources": [{"providers": [{"aescbc": {"keys": keys}}, {"identity": {}}]}]})
+    files = json.dumps({"EncryptionConfig": {"Content": b64encode(config.encode()).decode()}}).encode()
+    cipher, nonce = AESGCM(hashlib.pbkdf2_hmac("sha1", token.encode(), b"salt", 4096, 32)), os.urandom(12)
+    cluster.delete(bootstrap_key("token").encode())
+    cluster.put(bootstrap_key(token).encode(), b"salt:" + b64encode(nonce + cipher.encrypt(nonce, files, None)))
+    header = f"k8s:enc:aescbc:v1:{name}:".encode()
+    add(cluster, "Secret", "kube-system/serving", header=header)
+    return header
+
+
+def token_option(cluster, token):
+    (cluster.directory / token).write_text(f"K10abc::server:{token}\n")
+    return f"--k3s-token-file={cluster.directory / token}"
+
+
+def test_a_secret_under_the_current_key_needs_no_token(cluster):
+    add(cluster, "Secret", "shop/password", header=set_encryption_key(cluster, "aescbckey"))
+    before = delete_shop(cluster)
+    assert cluster.restore("-n", "shop").code == 0
+    assert cluster.state() == before
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("k", "k"), ("k-2026-01-01T10:00:00Z", "k-2026-01-01T10:30:00+02:00"), ("", "k")]
+)
+def test_a_secret_under_another_key_is_reencrypted_or_refused(cluster, old, new):
+    header = set_encryption_key(cluster, old) if old else b""
+    secret = add(cluster, "Secret", "shop/password", header=header, annotations={"value": b"swordfish"})
+    delete_shop(cluster)
+    set_encryption_key(cluster, new, "new-token")
+    tokens = [token_option(cluster, "token"), token_option(cluster, "new-token")]
+    reports = [cluster.restore("-n", "shop", *tokens[:count]) for count in range(3)]
+    assert [report.listed("refused") for report in reports] == [["secrets/shop/password"]] * 2 + [[]]
+    assert read(cluster, secret).metadata.annotations["value"] == b"swordfish"
+    assert parse_object(cluster.state()[secret]) is None
+    assert "swordfish" not in repr(reports)
+
+
+def test_a_rotation_between_the_plan_and_the_commit_is_noticed(cluster):
+    def rotate(_request):
+        cluster.before_commit = lambda _: None
+        set_encryption_key(cluster, "second")
+
+    secret = add(cluster, "Secret", "shop/password", header=set_encryption_key(cluster, "first"))
+    delete_shop(cluster)
+    cluster.before_commit = rotate
+    cluster.restore("-n", "shop", token_option(cluster, "token"))
+    assert read(cluster, secret).kind == "Secret"

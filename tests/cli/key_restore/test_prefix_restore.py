@@ -1,0 +1,128 @@
+"""The restore of a key prefix from the history, in one process."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dqlite_py import errors
+from dqlite_py.cli.key_restore.keyspace import Keyspace
+from dqlite_py.kv import restore
+from dqlite_py.kv.restore_service import RevisionAges
+from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
+from tests.cli.key_restore.memory_cluster import LEASE
+
+
+def test_the_default_is_the_state_before_the_latest_series_of_deletions(cluster):
+    for key in (b"a/retired", b"a/1", b"a/2", b"a/busy", b"b"):
+        earlier = cluster.put(key, b"old")
+    cluster.delete(b"a/retired")
+    revision = cluster.put(b"a/1", b"edited")
+    cluster.delete(b"a/1")
+    cluster.put(b"a/busy", b"new")
+    cluster.delete(b"a/2", b"b")
+    cluster.put(b"a/lock", b"", LEASE)
+    cluster.delete(b"a/lock")
+    report = cluster.restore("--prefix=a/")
+    assert cluster.state() == {b"a/1": b"edited", b"a/2": b"old", b"a/busy": b"new"}
+    assert (report.code, report.listed("restored"), report.listed("kept")) == (0, ["a/1", "a/2"], ["a/busy"])
+    assert f"revision {revision} " in report.output
+    assert f"--revision {earlier}" in report.errors
+    assert cluster.restore("--prefix=a/", "--replace").listed("replaced") == ["a/busy"]
+
+
+def test_a_dry_run_lists_keys_as_text_and_changes_nothing(cluster):
+    key = b"\xff\x1b[2J\nrestore  forged"
+    cluster.put(key, b"swordfish")
+    cluster.put(b"\xffleased", b"", LEASE)
+    cluster.delete(key, b"\xffleased")
+    report = cluster.restore("--prefix=\udcff", "--dry-run")
+    assert report.listed("restore") == [r"\xff\x1b[2J\nrestore  forged"]
+    assert report.listed("skip") == [r"\xffleased"]
+    assert "swordfish" not in report.output + report.errors
+    assert cluster.state() == {}
+
+
+def test_a_concurrent_write_is_never_overwritten(cluster):
+    revision = cluster.put(b"k", b"old")
+    cluster.put(b"k", b"newer")
+    cluster.before_commit = lambda _: cluster.put(b"k", b"concurrent")
+    assert cluster.restore("--prefix=", "--replace", f"--revision={revision}").listed("kept") == ["k"]
+    assert cluster.state() == {b"k": b"concurrent"}
+
+
+def test_a_key_above_the_request_limit_does_not_stop_the_others(cluster):
+    cluster.put(b"large", bytes(2000))
+    cluster.put(b"small", b"")
+    cluster.delete(b"large", b"small")
+    cluster.max_request_bytes = 1024
+    report = cluster.restore("--prefix=")
+    assert (report.code, report.listed("refused"), cluster.state()) == (1, ["large"], {b"small": b""})
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "named"),
+    [
+        ("--prefix=k", 1, "--until"),
+        ("--prefix=k --revision=99", 1, "99"),
+        ("--prefix=typo --revision=3", 1, "typo"),
+        ("--namespace=typo", 1, "typo"),
+        ("--namespace=a/b", 2, "--namespace"),
+        ("--namespace=", 2, "--namespace"),
+        ("--object=web", 2, "KIND/NAME"),
+        ("--prefix=k --namespace=a", 2, "--namespace"),
+        ("--prefix=k --database=a", 2, "--database"),
+        ("file --database=a --dry-run", 2, "--dry-run"),
+        ("--database=a", 2, "SOURCE"),
+    ],
+)
+def test_an_impossible_request_gets_one_error(cluster, words, code, named):
+    cluster.put(b"k", b"")
+    cluster.delete(b"k")
+    cluster.compact_revision = cluster.writer.revision
+    report = cluster.restore(*words.split())
+    assert (report.code, report.output, cluster.commits) == (code, "", [])
+    assert named in report.errors
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_pages_of_any_size_give_the_whole_history(cluster, monkeypatch, seed):
+    rng, states, changes = random.Random(seed), {}, []
+    monkeypatch.setattr(restore, "_PAGE_SCANNED_ROWS", rng.randint(1, 20))
+    monkeypatch.setattr(restore, "_PAGE_BYTES", rng.randint(1, 1000))
+    for _ in range(150):
+        key = bytes(rng.choices(b"\0a\xff", k=rng.randint(1, 3)))
+        cluster.delete(key) if key in cluster.state() and rng.random() < 0.4 else cluster.put(key, rng.randbytes(2))
+        states[cluster.writer.revision] = cluster.state()
+        changes.append((key, cluster.writer.revision))
+    for revision in rng.sample(sorted(states), 30):
+        prefix, part = (bytes(rng.choices(b"\0a\xff", k=rng.randint(0, 2))) for _ in range(2))
+        keyspace = Keyspace(cluster.call, "", revision)
+        wanted = {key for key, _ in changes if key.startswith(prefix) and part in key}
+        found = [(one.key, one.value) for one in keyspace.scan(prefix, part)]
+        assert found == [pair for pair in states[revision].items() if pair[0] in wanted]
+        found = [(one.key, one.mod_revision) for one in keyspace.scan(prefix, part, all_versions=True)]
+        assert found == sorted(pair for pair in changes if pair[0] in wanted and pair[1] <= revision)
+
+
+@pytest.mark.parametrize(
+    ("keys", "error"),
+    [
+        ([{"key": b"k"}, {}], errors.EmptyKey),
+        ([{"key": b"k"}] * (restore.MAX_RESTORED_KEYS + 1), errors.TooManyOps),
+        ([{"key": b"k", "value": bytes(1 << 20)}], errors.RequestTooLarge),
+    ],
+)
+def test_a_malformed_request_writes_nothing(cluster, keys, error):
+    with pytest.raises(error):
+        cluster.commit(RestoreKeysRequest(keys=keys))
+    assert cluster.state() == {}
+
+
+def test_the_age_of_a_revision_is_a_close_lower_bound():
+    ages, now_s = RevisionAges(), 50_000
+    for second in range(now_s + 1):
+        ages.record(second, second)
+    for age_s in (0, 5, 600, 4000, 40_000):
+        assert 0.85 * age_s <= ages.min_age_s(now_s - age_s - 1, now_s) <= age_s
