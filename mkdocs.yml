@@ -102,6 +102,7 @@ nav:
       - Backup and recovery:
           - backup.md
           - backup-storage.md
+          - restore-keys.md
           - point-in-time-recovery.md
           - disaster-recovery.md
           - recovery-by-hand.md

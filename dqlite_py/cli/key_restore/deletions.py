@@ -64,7 +64,7 @@ class DeletionSearch:
         for parent in Selection.parents_of(key, state.parse(stored.value)) if key and stored else ():
             if not parent.exists(Keyring(before, ())):
                 history = parent.roots(before, all_versions=True)
-                yield from sorted(DeletionSearch(parent)._deletions(history, state))[-1:]
+                yield from sorted(self._deletions(history, state))[-1:]
 
     def _first_of_latest(self) -> _Deletion | None:
         """Return the deletion with which the latest series began.

@@ -28,6 +28,7 @@ CLAIMS: Final = "persistentvolumeclaims"
 VOLUMES: Final = "persistentvolumes"
 # Controllers create the default ServiceAccount as soon as the namespace exists, and pods need the other kinds.
 _FIRST_KINDS: Final = (DEFINITIONS, "namespaces", "serviceaccounts", "endpoints", "services", "configmaps", "secrets")
+_ROOT_CA_NAME: Final = "kube-root-ca.crt"  # a ConfigMap that is created along with the default ServiceAccount
 _WORKLOADS: Final = ("cronjobs", "daemonsets", "deployments", "jobs", "pods", "replicasets", "statefulsets")
 # An old value would make resources unreadable, release a volume, or misstate what is running.
 _NEVER_REPLACED: Final = (DEFINITIONS, CLAIMS, VOLUMES, "leases", "nodes", "pods", "servicecidrs")
@@ -346,7 +347,9 @@ def _rank(one: _Object) -> tuple[bool, int, bytes]:
     top = parse_key(one.step.family) or one.key
     kind = top.qualified_kind
     rank = len(_FIRST_KINDS) + (kind in _WORKLOADS or top.definition is not None)
-    return one.content is None, _FIRST_KINDS.index(kind) if kind in _FIRST_KINDS else rank, one.step.family
+    if kind in _FIRST_KINDS:
+        rank = _FIRST_KINDS.index("serviceaccounts" if top.name == _ROOT_CA_NAME else kind)
+    return one.content is None, rank, one.step.family
 
 
 def _in_dependency_order(objects: Iterable[_Object]) -> Iterator[_Object]:

@@ -94,22 +94,22 @@ def test_the_default_backup_is_the_newest_intact_snapshot_from_before_the_deleti
         assert "damaged-" in report.errors
 
 
-def test_only_root_may_restore_and_the_audit_log_has_no_value(tmp_path, capsys):
-    log = tmp_path / "audit.log"
-    with Cluster(Dqlite(), 1, options=Options(extra=(f"--audit-log-path={log}",))) as servers:
+def test_only_root_may_restore_and_the_audit_log_has_no_value(capsys):
+    with Cluster(Dqlite(), 1, options=Options(extra=("--log-format=json",))) as servers:
         (member,) = servers.start().members
         member.client.put(b"a/1", b"swordfish")
         member.client.delete(b"a/1")
-        with closing(UserClient(member.address.client)) as users:
+        with UserClient(member.address.client) as users:
             enable_auth_with_users(users)
         restore = partial(run_restore, capsys, endpoints([member]), "--prefix=a/")
         assert "--user" in restore().errors
         assert "permission denied" in restore("--user=alice:wonder", "--dry-run").errors
         assert restore("--user=root:secret").listed("restored") == ["a/1"]
         member.terminate()
-    (record,) = (json.loads(line) for line in log.read_text().splitlines() if "keys.restore" in line)
+        log = member.log().decode()
+    (record,) = (json.loads(line) for line in log.splitlines() if "keys.restore" in line)
     assert (record["user"], record["selection"], record["keys"]) == ("root", "prefix 'a/'", 1)
-    assert "swordfish" not in log.read_text()
+    assert "swordfish" not in log
 
 
 def test_members_of_the_previous_release_replicate_a_restore_but_cannot_lead_it(capsys):
