@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.installer.flags import read_flags
-from harness.released import PREVIOUS, SECOND
+from harness.released import PREVIOUS, SECOND, THIRD
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.install.services import (
     DATA,
@@ -147,7 +147,7 @@ def test_an_installation_on_a_full_disk_names_the_cause_and_can_be_repeated(mach
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.parametrize("upgrade", [INSTALL, "dqlite-py service upgrade --all"], ids=["script", "command"])
-@pytest.mark.parametrize("release", [SECOND, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, THIRD, PREVIOUS])
 def test_a_released_service_is_upgraded_in_place(machine: SystemdMachine, release: str, upgrade: str) -> None:
     machine.link_program()
     use_released_program(machine, release)
@@ -159,6 +159,6 @@ def test_a_released_service_is_upgraded_in_place(machine: SystemdMachine, releas
     before, flags = machine.check_output(kept), running_flags(machine)
     use_current_program(machine)
     machine.check_output(upgrade)
-    assert (machine.check_output(kept), running_flags(machine)) == (before, flags)
+    assert (machine.check_output(kept), running_flags(machine)) == (before, flags | {"--follow-address"})
     assert machine.check_output("dqlite-py --version").split()[-1] in machine.check_output("dqlite-py status")
     assert rows(machine) == [1]
