@@ -195,6 +195,11 @@ def _wait_until_eligible(address: str, api: ApiServer) -> str:
 
 def _create_device(address: str, interface: str) -> None:
     subprocess.run(["ip", "link", "add", DEVICE, "link", interface, "type", "macvlan", "mode", "bridge"], check=True)  # noqa: S603, S607
+    _configure_device(address)
+    subprocess.run(["ip", "link", "set", DEVICE, "up"], check=True)  # noqa: S603, S607
+
+
+def _configure_device(address: str) -> None:
     settings = (
         ("ipv4", "arp_ignore", 1),  # it must not respond for the machine's own addresses
         ("ipv4", "rp_filter", 2),  # responses leave through the real interface
@@ -202,9 +207,9 @@ def _create_device(address: str, interface: str) -> None:
         ("ipv6", "disable_ipv6", int(":" not in address)),
     )
     for family, name, value in settings:
-        if (directory := Path("/proc/sys/net", family, "conf", DEVICE)).exists():  # the kernel may lack IPv6
-            (directory / name).write_text(str(value))
-    subprocess.run(["ip", "link", "set", DEVICE, "up"], check=True)  # noqa: S603, S607
+        path = Path("/proc/sys/net", family, "conf", DEVICE, name)
+        if path.exists() and int(path.read_text()) != value:  # the kernel may lack IPv6
+            path.write_text(str(value))
 
 
 @contextmanager
@@ -241,6 +246,7 @@ def supervise(keepalived: str, address: str, api: ApiServer) -> str:
                 time.sleep(_CHECK_INTERVAL_S)
                 if process.poll() is not None:
                     return f"keepalived ended with code {process.returncode}"
+                _configure_device(address)  # udev and `sysctl --system` apply the distribution's defaults to it
                 health, problem = api.check()
                 if health is Health.READY:
                     ready_s = time.monotonic()
