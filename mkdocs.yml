@@ -69,6 +69,7 @@ nav:
       - comparison.md
   - Kubernetes guides:
       - k3s.md
+      - virtual-ip.md
       - kubernetes.md
       - migration.md
       - witness.md
