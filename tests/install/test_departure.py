@@ -7,7 +7,7 @@ from itertools import combinations_with_replacement, permutations, product
 
 import pytest
 
-from dqlite_py.cli.installer.departure import Departure, Member, Membership, decide
+from dqlite_py.cli.installer.departure import Member, Membership, decide
 
 STATES = list(product(("voter", "witness", "learner"), (True, False)))
 
@@ -64,7 +64,8 @@ def test_three_machines_are_reduced_to_one_in_any_order_without_a_warning(third:
 
 def test_a_member_that_was_moved_to_another_machine_is_not_removed() -> None:
     facts = Membership(1, (Member(1, "n1"), Member(2, "n2")), runs_here=False)
-    assert decide(facts, with_data=True) == Departure()
+    departure = decide(facts, with_data=True)
+    assert (departure.removals, "n1" in departure.warning) == ((), True)
 
 
 def test_an_unreachable_cluster_causes_a_warning() -> None:

@@ -151,3 +151,5 @@ def test_status_explains_an_uninstalled_k3s_and_a_stopped_virtual_ip(machine: Sy
     for name in ("k3s", "dqlite-py.virtual-ip"):
         (machine.path / UNITS / f"{name}.service").write_text("[Service]\nExecStart=/bin/true server\n")
     assert "systemctl start dqlite-py.virtual-ip" in machine.run("systemctl daemon-reload; dqlite-py status").stderr
+    machine.check_output(f"rm /{UNITS}/k3s.service && systemctl daemon-reload")
+    leave_without_warning(machine)

@@ -55,8 +55,11 @@ def decide(facts: Membership, *, with_data: bool, may_remove: bool = True) -> De
         )
     own = next((one for one in facts.members if one.id == facts.own_id), None)
     others = [one for one in facts.members if one is not own]
-    if own is None or not others or (own.is_up and not facts.runs_here):  # the last: it was moved to another machine
+    if own is None or not others:
         return Departure()
+    if own.is_up and not facts.runs_here:
+        warning = f"{own.name} stays in the cluster: it runs outside this service, perhaps on a copy of this data"
+        return Departure(warning, stays_member=True)
     is_needed = not _has_quorum([replace(own, is_up=False), *others])
     must_start = is_needed and not facts.runs_here and facts.can_start
     if with_data and may_remove and (removals := _removals(replace(own, is_up=own.is_up or must_start), others)):

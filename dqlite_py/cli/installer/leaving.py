@@ -18,10 +18,11 @@ from dqlite_py.cli.installer.installed import (
     readable_flags,
     with_actual_unit,
 )
-from dqlite_py.cli.installer.k3s import unit_drop_in
+from dqlite_py.cli.installer.k3s import K3S_UNIT, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, Program, exclusive
 from dqlite_py.cli.installer.removal import removal_steps
 from dqlite_py.cli.installer.steps import carry_out, execute, remove, say, warn, write
+from dqlite_py.cli.service_unit import find_unit_file
 from dqlite_py.errors import DqliteError
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ def uninstall(layout: Layout, program: Program, *, with_data: bool, may_return: 
     name = readable_flags(layout).value("name") or os.uname().nodename
     will_return = may_return and is_installed(layout)  # `undo-migration` leaves settings without a service
     marker = write(layout.reinstall_marker, "") if will_return else remove(layout.reinstall_marker)
+    serves_k3s = not layout.instance and unit_drop_in(layout).exists()
+    has_k3s = serves_k3s and bool(find_unit_file(K3S_UNIT))
+    leftovers = [remove(unit_drop_in(layout))] if serves_k3s and with_data and not has_k3s else []
     with nullcontext() if is_dry_run else exclusive(layout):
         departure = _depart(layout, with_data=with_data, is_dry_run=is_dry_run)
         if departure.warning:
@@ -52,10 +56,10 @@ def uninstall(layout: Layout, program: Program, *, with_data: bool, may_return: 
             if sys.stderr.isatty() and not (is_dry_run or may_return):  # a question would block scripts
                 warn(f"uninstalling in {_CANCEL_TIME_S} s; press Ctrl-C to cancel")
                 time.sleep(_CANCEL_TIME_S)
-        carry_out([marker, *removal_steps(layout, program, with_data=with_data)], is_dry_run=is_dry_run)
+        carry_out([marker, *leftovers, *removal_steps(layout, program, with_data=with_data)], is_dry_run=is_dry_run)
     if not with_data:
         say(f"Kept the data in {layout.state}, and the token and certificates in {layout.settings}.")
-    if not layout.instance and unit_drop_in(layout).exists():
+    if has_k3s:
         say("k3s is still configured for this datastore, and does not work on this machine without it.")
     if departure.stays_member:
         say("If this server is still a member of a cluster, it counts toward the quorum.")
@@ -76,7 +80,7 @@ def _depart(layout: Layout, *, with_data: bool, is_dry_run: bool) -> Departure:
             departure = decide(cluster.read(), with_data=with_data)
             if departure.removals and not is_dry_run:
                 return leave(cluster, departure, layout)
-    except (DqliteError, OSError, ClickException) as error:
+    except (DqliteError, OSError, ValueError, ClickException) as error:
         warn(str(error))
         return decide(Membership(0, ()), with_data=with_data)
     if departure.must_start:

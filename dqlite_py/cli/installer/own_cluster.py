@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -17,6 +16,7 @@ from dqlite_py.cli.installer.layout import read_record
 from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.steps import capture
 from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.rpc import call_first_available, call_once
 from dqlite_py.cli.survey import survey_cluster
@@ -56,7 +56,7 @@ class OwnCluster:
         layout = self._settings.layout
         has_unit = is_systemd_running() and layout.unit_file.exists()
         responds = any(report.target == self._targets[0] for report in view.reports)
-        return Membership(self._own_id, members, responds or (has_unit and _is_active(layout.unit)), has_unit)
+        return Membership(self._own_id, members, responds or (has_unit and _has_process(layout.unit)), has_unit)
 
     def remove(self, member: Member) -> None:
         """Remove a member, through another server that ``read`` has found if possible. Raises CallRefused."""
@@ -122,5 +122,6 @@ def _known_servers(settings: Settings, tls: ClientTlsOptions) -> list[ServerTarg
     return parse_endpoints(",".join(dict.fromkeys([settings.local_url, *flags.items("server"), *assumed])), tls)
 
 
-def _is_active(unit: str) -> bool:
-    return subprocess.run(["systemctl", "is-active", "--quiet", unit], check=False).returncode == 0  # noqa: S603, S607
+def _has_process(unit: str) -> bool:
+    """A server that is still starting already votes, although its unit is not active yet."""
+    return capture(["systemctl", "show", "--property=MainPID", "--value", unit]).strip() != "0"
