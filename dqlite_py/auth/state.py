@@ -7,7 +7,7 @@ rollback only has to return to an earlier one.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -154,6 +154,16 @@ class AuthState:
                     if kind != WRITE:
                         self.require_read(caller, key, range_end)
 
+    def readable_keys(self, caller: Caller | None) -> KeyRangeSet:
+        """Return the keys that the caller may read. Raises an AuthRefusal for an unknown or outdated caller."""
+        if not self.enabled:
+            return ALL_KEYS
+        name, revision, _ = _require_named(caller)
+        if revision < self.revision:
+            raise AuthOldRevision
+        self.require_user(caller)
+        return ALL_KEYS if self.has_role(caller, ROOT_NAME) else self._key_sets_of(name, self.users[name])[0]
+
     def is_root_or_auth_disabled(self, caller: Caller | None) -> bool:
         """Return whether the caller has every permission, as root or because auth is disabled."""
         return not self.enabled or self.has_role(caller, ROOT_NAME)
@@ -227,6 +237,14 @@ class KeyRangeSet:
         last = self._ends[at]
         return last is None or (end is not None and end <= last and start < last)
 
+    def intersect(self, key: bytes, range_end: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the start and end of each part of a key range that is in this set. None is an open end."""
+        low, high = _bounds((key, range_end))
+        for own_start, own_end in zip(self._starts, self._ends, strict=True):
+            start, end = max(low, own_start), high if _is_later(own_end, high) else own_end
+            if _is_later(end, start):
+                yield start, end
+
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
     """Return whether a key range is valid in a permission, that is, whether it can contain any key."""
@@ -246,3 +264,6 @@ def _reaches(end: bytes | None, start: bytes) -> bool:
 
 def _is_later(end: bytes | None, than: bytes | None) -> bool:
     return than is not None and (end is None or end > than)
+
+
+ALL_KEYS = KeyRangeSet([(b"", UNBOUNDED_RANGE_END)])

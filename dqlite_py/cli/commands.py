@@ -28,6 +28,7 @@ COMMAND_SECTIONS = {
     "Manage a cluster": {
         "status": ("dqlite_py.cli.status", "Show the state of the servers and report problems."),
         "top": ("dqlite_py.cli.top", "Show a live view of the cluster."),
+        "usage": ("dqlite_py.cli.usage", "Show which keys fill the etcd keyspace."),
         "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
         "leader": ("dqlite_py.cli.members:leader_command", "Transfer leadership."),
     },

@@ -23,6 +23,7 @@ from dqlite_py.api import (
     maintenance,
     reflection,
     sql,
+    usage,
     watch,
     webhooks,
 )
@@ -49,6 +50,7 @@ from dqlite_py.kv.quota import StorageQuota
 from dqlite_py.kv.restore_service import KeyRestoreService
 from dqlite_py.kv.service import AuthCommandWriter, KvService
 from dqlite_py.kv.shrinker import AutoShrinker
+from dqlite_py.kv.usage import UsageScanner
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -168,6 +170,7 @@ class ServerServices:
         self._routes += [
             *kv.routes(keys, self._headers),
             *kv.restore_routes(restores),
+            *usage.routes(UsageScanner(replica, machine)),
             *lease.routes(self.lease_service, self._headers, self.gate.run_as_caller),
             *maintenance.MaintenanceHandlers(
                 keys, kv_maintenance, machine, replica, self._headers, quota_bytes=quota_bytes

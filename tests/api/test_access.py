@@ -21,6 +21,7 @@ from dqlite_py.api import (
     maintenance,
     reflection,
     sql,
+    usage,
     watch,
     webhooks,
 )
@@ -64,7 +65,7 @@ EXPECTED = {
         "dqlite.v1.SQL/ListDatabases",
     },
     Access.ANY_USER: {"etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status"},
-    Access.USER_LOCAL: {"dqlite.v1.Admin/Describe", "dqlite.v1.Admin/Overview"},
+    Access.USER_LOCAL: {"dqlite.v1.Admin/Describe", "dqlite.v1.Admin/Overview", "dqlite.v1.Usage/ScanUsage"},
     Access.ROOT: {
         "etcdserverpb.KV/Compact",
         "etcdserverpb.Maintenance/MoveLeader",
@@ -101,6 +102,7 @@ def every_route() -> dict[str, Route]:
         *watch.routes(some),
         *auth.routes(some, some),
         *bearer_tokens.routes(some),
+        *usage.routes(some),
         *webhooks.routes(some),
         *join.join_routes(some),
         *admin.AdminHandlers(some, "", some, some, some, some, some).routes(),

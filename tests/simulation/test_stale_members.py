@@ -51,7 +51,7 @@ STALE_MEMBERS = ("deposed leader", "lagging follower", "follower of a deposed le
 
 # Routes that are served from local state on purpose; replica/DESIGN.md gives the reasons.
 LOCAL_ROUTES = {
-    *("Maintenance/Status", "Maintenance/Hash", "Maintenance/HashKV", "Maintenance/Snapshot"),
+    *("Maintenance/Status", "Maintenance/Hash", "Maintenance/HashKV", "Maintenance/Snapshot", "Usage/ScanUsage"),
     *("Maintenance/Defragment", "Lease/LeaseLeases", "Watch/Watch", "SQL/Interrupt"),
     *("Admin/Check", "Admin/Checkpoint", "Admin/Describe", "Admin/Overview", "Admin/Snapshot", "Join/Challenge"),
     *("Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"),

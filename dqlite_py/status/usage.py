@@ -1,0 +1,142 @@
+"""The usage report: the chunks of a scan, added up by prefix and by Kubernetes kind and namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+from dqlite_py.kubernetes import parse_key
+from dqlite_py.pb.usage_pb2 import PathUsage, ScanUsageRequest, ScanUsageResponse
+from dqlite_py.status.formatting import format_size
+from dqlite_py.system.escaping import printable
+
+MAX_ROWS: Final = 1000  # of one table; twice as many groups are kept in memory
+
+
+@dataclass(slots=True)
+class Usage:
+    """The totals of a group of keys. ``usage.proto`` defines the fields."""
+
+    keys: int = 0
+    live_bytes: int = 0
+    history_versions: int = 0
+    history_bytes: int = 0
+    recent_writes: int = 0
+
+    def add(self, other: Usage | PathUsage) -> None:
+        """Add the totals of ``other`` to these."""
+        self.keys += other.keys
+        self.live_bytes += other.live_bytes
+        self.history_versions += other.history_versions
+        self.history_bytes += other.history_bytes
+        self.recent_writes += other.recent_writes
+
+
+SORT_ORDERS: Final[Mapping[str, Callable[[Usage], int]]] = {
+    "size": lambda usage: usage.live_bytes + usage.history_bytes,
+    "keys": lambda usage: usage.keys,
+    "writes": lambda usage: usage.recent_writes,
+}
+
+
+class Ranking:
+    """The largest groups of keys, in bounded memory.
+
+    When there are too many groups, the smaller half is merged into a remainder. A merged group that
+    occurs again starts from zero, so the result is then exact only if each group's keys are adjacent.
+    """
+
+    def __init__(self, order: str, *, are_groups_adjacent: bool = False) -> None:
+        self._weigh = SORT_ORDERS[order]
+        self._are_groups_adjacent = are_groups_adjacent
+        self._groups: dict[bytes, Usage] = {}
+        self._merged = Usage()
+
+    def add(self, name: bytes, usage: Usage | PathUsage) -> None:
+        """Add ``usage`` to the group ``name``."""
+        if name not in self._groups:
+            if len(self._groups) == 2 * MAX_ROWS:
+                for small, _ in self.largest_first()[MAX_ROWS:]:
+                    self._merged.add(self._groups.pop(small))
+            self._groups[name] = Usage()
+        self._groups[name].add(usage)
+
+    def largest_first(self) -> list[tuple[bytes, Usage]]:
+        """Return the groups that have not been merged. Equal groups are in the order of their names."""
+        return sorted(self._groups.items(), key=lambda group: (-self._weigh(group[1]), group[0]))
+
+    def as_json(self, limit: int) -> dict[str, Any]:
+        """Return the ``limit`` largest groups, and the sum of all others."""
+        groups, others = self.largest_first(), Usage()
+        others.add(self._merged)
+        for _, usage in groups[limit:]:
+            others.add(usage)
+        return {
+            "rows": [{"name": _text(name), "name_hex": name.hex(), **asdict(usage)} for name, usage in groups[:limit]],
+            "others": None if others == Usage() else asdict(others),
+            "exact": self._are_groups_adjacent or self._merged == Usage(),
+        }
+
+
+class UsageReport:
+    """Adds up one scan without performing I/O: send ``next_request`` and ``add`` its response, until it is None."""
+
+    def __init__(self, prefix: bytes = b"", order: str = "size") -> None:
+        self.next_request: ScanUsageRequest | None = ScanUsageRequest(prefix=prefix)
+        self._prefix = prefix
+        self._revision = self._recent_after_revision = 0
+        self._is_restricted = False
+        self._total = Usage()
+        self._kinds, self._namespaces = Ranking(order), Ranking(order)
+        self._prefixes = Ranking(order, are_groups_adjacent=True)
+        self._consumers = Ranking("size")
+
+    def add(self, chunk: ScanUsageResponse) -> None:
+        """Count the response to ``next_request``."""
+        self._revision, self._recent_after_revision = chunk.revision, chunk.recent_after_revision
+        self._is_restricted |= chunk.is_restricted
+        for usage in chunk.paths:
+            self._add_path(usage.path, usage)
+        has_more = chunk.HasField("cursor")
+        self.next_request = ScanUsageRequest(prefix=self._prefix, cursor=chunk.cursor) if has_more else None
+
+    def _add_path(self, path: bytes, usage: PathUsage) -> None:
+        self._total.add(usage)
+        consumer = path[: path.find(b"/", len(self._prefix) + 1) + 1 or None]
+        self._prefixes.add(consumer, usage)
+        # All objects of a directory have the same kind and namespace, whatever their names are.
+        if key := parse_key(path + b"name" if path.endswith(b"/") else path):
+            kind, namespace = key.qualified_kind.encode(), key.namespace.encode()
+            self._kinds.add(kind, usage)
+            self._namespaces.add(namespace, usage)
+            consumer = b"%s in namespace %s" % (kind, namespace) if namespace else kind
+        self._consumers.add(consumer, usage)
+
+    def describe_largest(self) -> str:
+        """Return a printable sentence, without a period, that names the largest consumer. It is empty without keys."""
+        consumers = self._consumers.largest_first()
+        if not consumers:
+            return ""
+        name, usage = consumers[0]
+        return (
+            f"The largest consumer {'that you may read ' if self._is_restricted else ''}is {printable(_text(name))}, "
+            f"with {format_size(usage.live_bytes)} of live data and {format_size(usage.history_bytes)} of history"
+        )
+
+    def as_json(self, limit: int) -> dict[str, Any]:
+        """Return the report with at most ``limit`` rows per table. Its names are not escaped for display."""
+        return {
+            "prefix": _text(self._prefix),
+            "revision": self._revision,
+            "recent_after_revision": self._recent_after_revision,
+            "restricted": self._is_restricted,
+            "total": asdict(self._total),
+            "kinds": self._kinds.as_json(limit),
+            "namespaces": self._namespaces.as_json(limit),
+            "prefixes": self._prefixes.as_json(limit),
+        }
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="backslashreplace")
