@@ -98,6 +98,7 @@ nav:
       - upgrading.md
       - monitoring.md
       - troubleshooting.md
+      - keyspace-usage.md
       - disk-space.md
       - tuning.md
       - Backup and recovery:

@@ -15,15 +15,16 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from bench.failures import CannotMeasure
 from bench.latency_probe import LatencyProbeProcess
-from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.kv.store import row_id
+from dqlite_py.transfer import keyspace
 from harness.processes import Cluster, ServerProcess, run
 
 VALUE: Final = bytes(1024)
-PUTS_PER_TXN: Final = 128
 TIMEOUT_S: Final = 600.0
 KEY_SHAPES: Final[Mapping[str, Callable[[int], bytes]]] = {
     "20 kinds in 49 namespaces": lambda n: b"/registry/kind%d/namespace-%d/object-%08d" % (n % 20, n % 49, n),
@@ -41,12 +42,16 @@ class Round(NamedTuple):
     busy_p99_ms: float
 
 
-def load(server: ServerProcess, shape: Callable[[int], bytes], keys: int) -> None:
-    """Write ``keys`` keys in random order."""
-    numbers = random.Random(0).sample(range(keys), keys)
-    for start in range(0, keys, PUTS_PER_TXN):
-        puts = [rpc.PutRequest(key=shape(number), value=VALUE) for number in numbers[start : start + PUTS_PER_TXN]]
-        server.client.txn(rpc.TxnRequest(success=[rpc.RequestOp(request_put=put) for put in puts]), TIMEOUT_S)
+def _start_with_keys(server: ServerProcess, shape: Callable[[int], bytes], keys: int) -> None:
+    """Start the server from a generated snapshot, which is much faster than putting the keys."""
+    numbers = enumerate(random.Random(0).sample(range(keys), keys), start=2)
+    changes = (keyspace.KeyChange(row_id(revision, 0, 0), shape(n), revision, 1, 0, VALUE) for revision, n in numbers)
+    with TemporaryDirectory() as directory:
+        with keyspace.create_keyspace(directory) as session:
+            keyspace.append_changes(session, changes)
+        keyspace.save_snapshot(directory, snapshot := f"{directory}/keys.zip")
+        server.start(wait=False, command=[*server.command, f"--restore={snapshot}"])
+        server.wait_ready(TIMEOUT_S)
 
 
 def _clocks_s(server: ServerProcess) -> tuple[float, float, float]:
@@ -79,8 +84,8 @@ def main(keys: int = 100_000, rounds: int = 5) -> None:
     print("|---|---|---|---|---|---|")
     for name, shape in KEY_SHAPES.items():
         with Cluster(size=1) as cluster:
-            (server,) = cluster.start().members
-            load(server, shape, keys)
+            (server,) = cluster.members
+            _start_with_keys(server, shape, keys)
             with closing(LatencyProbeProcess(server.address.client)) as probe:
                 results = [_round(server, probe, keys) for _ in range(rounds)]
         medians = map(median, zip(*results, strict=True))

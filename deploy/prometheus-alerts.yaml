@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The etcd keyspace on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
-          description: Puts are refused at the quota. Delete unneeded keys, compact and defragment, or raise `--quota-backend-bytes`.
+          description: Puts are refused at the quota. Run `dqlite-py usage` and `dqlite-py reclaim`, or raise `--quota-backend-bytes`.
       - alert: DiskNearlyFull
         expr: >-
           (dqlite_disk_available_bytes < 2 * dqlite_disk_sql_floor_bytes

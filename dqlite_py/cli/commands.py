@@ -29,7 +29,8 @@ COMMAND_SECTIONS = {
         "status": ("dqlite_py.cli.status", "Show the state of the servers and report problems."),
         "top": ("dqlite_py.cli.top", "Show a live view of the cluster."),
         "usage": ("dqlite_py.cli.usage", "Show which keys fill the etcd keyspace."),
-        "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
+        "reclaim": ("dqlite_py.cli.reclaim", "Free space in the etcd keyspace, and clear the NOSPACE alarm."),
+        "member": ("dqlite_py.cli.members", "List, add, update, remove, promote and compare members."),
         "leader": ("dqlite_py.cli.members:leader_command", "Transfer leadership."),
     },
     "Work with data": {
@@ -42,6 +43,7 @@ COMMAND_SECTIONS = {
     },
     "Manage credentials": {
         "token": ("dqlite_py.cli.token", "Show, generate or rotate the cluster token."),
+        "auth": ("dqlite_py.cli.auth", "Enable authentication, and give users access."),
         "bearer-token": ("dqlite_py.cli.bearer_token", "Issue, list and revoke the bearer tokens of users."),
         "certificate": ("dqlite_py.cli.certificate", "Issue client certificates, or rotate the CA."),
     },

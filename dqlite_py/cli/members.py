@@ -10,6 +10,7 @@ import click
 
 from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.cli.member_compare import compare_command
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import call_on_new_connection, fetch_members, find_member
 from dqlite_py.cli.suggestions import SuggestingGroup
@@ -31,7 +32,10 @@ PEER_URLS_OPTION = click.option(
 
 @click.group("member", cls=SuggestingGroup)
 def command() -> None:
-    """List, add, update, remove and promote members."""
+    """List, add, update, remove, promote and compare members."""
+
+
+command.add_command(compare_command)
 
 
 @command.command("list")

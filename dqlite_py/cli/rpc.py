@@ -25,11 +25,12 @@ def grpc_stub_for_request(make_stub: Callable[..., Any], request: Message) -> An
 
     ``make_stub`` is the channel's method that creates the stub, such as ``channel.unary_unary``.
     """
-    name = request.DESCRIPTOR.name.removesuffix("Request")
     services: Any = request.DESCRIPTOR.file.services_by_name.values()
-    (service,) = (service for service in services if name in service.methods_by_name)
-    response_type = GetMessageClass(service.methods_by_name[name].output_type)
-    path = f"/{service.full_name}/{name}"
+    method = next(
+        method for service in services for method in service.methods if method.input_type is request.DESCRIPTOR
+    )
+    response_type = GetMessageClass(method.output_type)
+    path = f"/{method.containing_service.full_name}/{method.name}"
     return make_stub(path, type(request).SerializeToString, response_type.FromString)
 
 

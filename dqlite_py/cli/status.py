@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
+from dqlite_py.cli.usage_scan import describe_largest_consumer
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
@@ -35,6 +37,7 @@ from dqlite_py.system.tls.expiry import CA_CERT
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
 POLL_INTERVAL_S: Final = 0.1
+USAGE_TIMEOUT_S: Final = 20.0  # for finding the largest consumer of a full keyspace
 UNKNOWN_CELL: Final = "-"
 # Columns that are shown only if they fit, the most important first.
 OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index", "last_index", "cert_expiry")
@@ -57,7 +60,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
         print_rows([status_row(view, report) for report in view.reports], output)
     else:
         _print_members(view, everybody=cluster)
-    findings = [*problems, *local_k3s_findings(view)]
+    findings = [*(_with_largest_consumer(problem, view) for problem in problems), *local_k3s_findings(view)]
     for problem in findings:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
     for note in (*_ca_notes(view), *fault_tolerance_notes(view.members if cluster and not problems else ())):
@@ -65,6 +68,14 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     # A health check of one server must not fail, and get it restarted, because another is down.
     failures = [problem for problem in findings if not problem.is_advisory]
     return 1 if any(cluster or not failure.is_about_other_member for failure in failures) else 0
+
+
+def _with_largest_consumer(finding: Finding, view: ClusterView) -> Finding:
+    """Add the largest consumer that the user may read to a finding about the keyspace's quota."""
+    if not finding.is_about_keyspace_quota:
+        return finding
+    largest = describe_largest_consumer([report.target for report in view.reports], USAGE_TIMEOUT_S)
+    return replace(finding, problem=f"{finding.problem}. {largest}")
 
 
 def _ca_notes(view: ClusterView) -> list[str]:

@@ -52,10 +52,15 @@ SUBCOMMAND_ALIASES: Final = {
 }
 COMMAND_ALIASES: Final = {
     "add": "member add",
+    "alarm": "reclaim",
     "backup": "snapshot save",
     "certificate": "",  # suppress the similar but unrelated match
     "cluster": "status --cluster",
+    "compact": "reclaim",
+    "compaction": "reclaim",
     "databases": "sql -c .databases",
+    "defrag": "reclaim",
+    "du": "usage",
     "endpoint": "status --cluster",
     "health": "status --cluster",
     "help": "--help",
@@ -83,10 +88,7 @@ SQLITE3_DOT_ALIASES: Final = {  # commands of sqlite3's shell, and their equival
     ".save": ".backup",
     ".separator": ".import",
 }
-ETCDCTL_COMMANDS: Final = {
-    "alarm", "auth", "compaction", "defrag", "del", "elect", "get", "lease", "lock", "put", "role",
-    "snapshot", "txn", "user", "watch",
-}  # fmt: skip
+ETCDCTL_COMMANDS: Final = {"del", "elect", "get", "lease", "lock", "put", "role", "txn", "user", "watch"}
 
 
 def closest_match(

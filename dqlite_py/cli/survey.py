@@ -30,6 +30,21 @@ def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, al
     return _with_others(view, tls) if all_members else view
 
 
+def survey_voters(targets: list[ServerTarget], tls: ClientTlsOptions) -> ClusterView:
+    """Query the voting servers of a cluster, for a command that changes it. The result has at least one report.
+
+    Raises CallRefused if no voting server responds, or if the servers belong to different clusters.
+    """
+    view = survey_cluster(targets, tls, all_members=True)
+    if len({report.status.header.cluster_id for report in view.reports}) > 1:
+        raise CallRefused("the endpoints belong to different clusters: pass those of one cluster in --endpoints")
+    voters = tuple(report for report in view.reports if not report.status.isLearner)
+    if not voters:
+        failures = (ServerCallFailed(server.target, server.reason, server.remedy) for server in view.unreachable)
+        raise next(failures, CallRefused(f"no voting server has responded: {RUN_STATUS_ADVICE}"))
+    return replace(view, reports=voters)
+
+
 def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
     """Repeat a status query of the cluster's servers, and return the new results.
 

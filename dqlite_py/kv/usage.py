@@ -6,7 +6,8 @@ read, so a scan neither delays a compaction nor fails because of one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Final
@@ -16,7 +17,7 @@ from dqlite_py.auth.state import ALL_KEYS, Caller, KeyRangeSet
 from dqlite_py.kv import store
 from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
+from dqlite_py.kv.store import TOMBSTONE_BIT, RevisionView
 from dqlite_py.pb.usage_pb2 import ScanUsageRequest, ScanUsageResponse
 from dqlite_py.replica.contract import ReplicaPort
 
@@ -29,6 +30,7 @@ CHUNK_KEY_BYTES: Final = 256 << 10
 _ROWS: Final = "SELECT key, id, ifnull(length(value), 0) FROM revisions WHERE {} AND id<? ORDER BY key, id"
 _Row = tuple[Any, ...]
 _END: Final = (None, 0, 0)
+_KEYS, _LIVE_BYTES, _VERSIONS, _HISTORY_BYTES, _WRITES = range(5)
 
 
 class UsageScanner:
@@ -63,7 +65,9 @@ def scan_chunk(view: RevisionView, request: ScanUsageRequest, readable: KeyRange
         recent_after_revision=recent_after,
         is_restricted=not readable.covers(prefix or b"\0", end),
     )
-    rows = _take_chunk(_readable_rows(view, request, readable.intersect(max(prefix, request.cursor.key), end)))
+    ranges = readable.intersect(max(prefix, request.cursor.key), end)
+    with closing(_readable_rows(view, request, ranges)) as remaining:  # also closes SQLite's cursor
+        rows = _take_chunk(remaining)
     _add_paths(response, rows, len(prefix))
     if rows[-1] is not _END:
         response.cursor.key, response.cursor.row_id, _ = rows[-1]
@@ -78,7 +82,7 @@ def _prefix_end(prefix: bytes) -> bytes:
 
 def _readable_rows(
     view: RevisionView, request: ScanUsageRequest, ranges: Iterable[tuple[bytes, bytes | None]]
-) -> Iterator[_Row]:
+) -> Generator[_Row, None, None]:
     """Yield the key, id and value length of the rows in ``ranges``, from the request's cursor on."""
     for start, end in ranges:
         # The first key has its own query, so that SQLite seeks to the cursor in a long history.
@@ -102,14 +106,26 @@ def _take_chunk(rows: Iterator[_Row]) -> list[_Row]:
 
 def _add_paths(response: ScanUsageResponse, rows: Sequence[_Row], prefix_bytes: int) -> None:
     """Count all ``rows`` but the last, which only shows whether its predecessor has been overwritten."""
-    recent_after, paths = response.recent_after_revision, response.paths
+    first_recent_id = store.first_row_id_after_revision(response.recent_after_revision)
+    # Updating a list is several times faster than updating a message.
+    counts_by_path: dict[bytes, list[int]] = {}
     for (key, row_id, value_bytes), (next_key, _, _) in pairwise(rows):
         path = key[: key.rfind(b"/", prefix_bytes + 1, MAX_PATH_BYTES) + 1 or MAX_PATH_BYTES]
-        usage = paths[-1] if paths and paths[-1].path == path else paths.add(path=path)
+        counts = counts_by_path.get(path) or counts_by_path.setdefault(path, [0] * 5)
         if key == next_key or row_id & TOMBSTONE_BIT:
-            usage.history_versions += 1
-            usage.history_bytes += len(key) + value_bytes
+            counts[_VERSIONS] += 1
+            counts[_HISTORY_BYTES] += len(key) + value_bytes
         else:
-            usage.keys += 1
-            usage.live_bytes += len(key) + value_bytes
-        usage.recent_writes += row_id >> MAIN_REVISION_SHIFT > recent_after
+            counts[_KEYS] += 1
+            counts[_LIVE_BYTES] += len(key) + value_bytes
+        counts[_WRITES] += row_id >= first_recent_id
+    add = response.paths.add
+    for path, (keys, live, versions, history, writes) in counts_by_path.items():
+        add(
+            path=path,
+            keys=keys,
+            live_bytes=live,
+            history_versions=versions,
+            history_bytes=history,
+            recent_writes=writes,
+        )

@@ -89,7 +89,7 @@ class ScanUsageResponse(_message.Message):
     """A compaction has not yet deleted all its rows on this member."""
     @_builtins.property
     def paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathUsage]:
-        """In the order of their keys. A path can occur several times in a scan."""
+        """In the order of their first keys. A path can occur several times in a scan."""
 
     @_builtins.property
     def cursor(self) -> Global___UsageCursor:
@@ -115,7 +115,7 @@ Global___ScanUsageResponse: _TypeAlias = ScanUsageResponse  # noqa: Y015
 
 @_typing.final
 class PathUsage(_message.Message):
-    """The totals of adjacent keys. Sizes are the lengths of keys and values."""
+    """The totals of a chunk's keys with one path. Sizes are the lengths of keys and values."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -147,7 +147,7 @@ def _describe_data(source: str, manifest: SnapshotManifest, staged: StagedDataba
     )
     yield (
         "Users, roles and the authentication setting were restored too, so later changes to them are undone. "
-        "Check them with `etcdctl auth status` and `etcdctl user list`."
+        "Check them with `dqlite-py auth status`."
     )
     if staged.revision > manifest.revision:
         yield (

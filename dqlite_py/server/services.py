@@ -333,6 +333,6 @@ class ServerServices:
         if self._config.maintenance.initial_corrupt_check and await self._corruption.differs_from_peers():
             raise StartRefused(
                 reason="the initial corruption check failed: this member's data differs from that of other members. "
-                "Find the member that differs with `etcdctl endpoint hashkv`, remove it, and join it again "
+                "If `dqlite-py member compare` shows that the others agree, remove this member, and join it again "
                 "with an empty data directory"
             )

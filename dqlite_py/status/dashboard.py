@@ -31,14 +31,13 @@ from dqlite_py.status.formatting import (
     format_size,
 )
 from dqlite_py.status.problem import Finding
-from dqlite_py.status.quotas import is_at_quota
+from dqlite_py.status.quotas import KEYSPACE_REMEDY, USAGE_WARNING_RATIO, is_at_quota
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
 
 MAX_CLOCK_SKEW_S: Final = 5.0
 # The span of a full history, less one sample.
 FULL_HISTORY_S: Final = (RETAINED_SAMPLES - 2) * SAMPLE_INTERVAL_S
-USAGE_WARNING_RATIO: Final = 0.8  # of a quota, or of the limit on open files
 SLOW_FSYNC_MS: Final = 100
 RECENT_SAMPLE_COUNT: Final = 20  # five minutes
 BYTES_UNIT: Final = "bytes"  # the only unit with its own number format
@@ -393,8 +392,8 @@ def _keyspace_warning(status: rpc_pb2.StatusResponse) -> Iterator[Finding]:
     if 0 < status.dbSizeQuota * USAGE_WARNING_RATIO < status.dbSize and "NOSPACE" not in "".join(status.errors):
         yield Finding(
             f"the etcd keyspace uses {status.dbSize / status.dbSizeQuota:.0%} of its quota; puts are refused at 100%",
-            f"delete unneeded keys, then run `etcdctl compaction --physical {status.header.revision}` and "
-            "`etcdctl defrag --cluster`. Alternatively, raise `--quota-backend-bytes`",
+            f"{KEYSPACE_REMEDY}. Alternatively, raise `--quota-backend-bytes`",
+            is_about_keyspace_quota=True,
             needs_quorum=True,
         )
 

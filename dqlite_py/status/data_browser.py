@@ -7,20 +7,25 @@ this member's local data, so a cluster without a leader can still be browsed.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgpack
 
+from dqlite_py.api.usage import SCAN_USAGE_PATH
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 from dqlite_py.status.contract import StatusDependencies
+from dqlite_py.status.usage import UsageReport
 
 QUERY_PATH: Final = "/dqlite.v1.SQL/Query"
 LIST_DATABASES_PATH: Final = "/dqlite.v1.SQL/ListDatabases"
 ROWS_PER_PAGE: Final = 50
+USAGE_ROWS: Final = 15  # per table
+MAX_PENDING_REPORTS: Final = 4  # one of them runs at a time
 MAX_COLUMNS: Final = 600  # each takes three of a query's 2,000 result columns
 MAX_CELL_BYTES: Final = 200  # of a value in a list
 MAX_VALUE_BYTES: Final = 64 << 10  # of a value that is shown alone
@@ -51,6 +56,21 @@ class DataBrowser:
         self._query = parts.routes[QUERY_PATH]
         self._list = parts.routes[LIST_DATABASES_PATH]
         self._dispatcher = parts.dispatcher
+        self._scan = parts.routes[SCAN_USAGE_PATH]
+        self._pending_reports = asyncio.Semaphore(MAX_PENDING_REPORTS)
+        self._running_report = asyncio.Lock()
+
+    async def report_usage(self, call: CallContext, params: UrlParams) -> Any:
+        """Return the usage report for the keys with the hexadecimal URL parameter "prefix"."""
+        report = UsageReport(_decode_hex(params.get("prefix", "")))
+        # The first chunk authenticates the caller, who must not get a place in the queue before that.
+        report.add(await self._dispatcher.run(self._scan, call, report.next_request))
+        if self._pending_reports.locked():
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many usage reports are in progress; retry later")
+        async with self._pending_reports, self._running_report:
+            while report.next_request is not None:
+                report.add(await self._dispatcher.run(self._scan, call, report.next_request))
+        return report.as_json(USAGE_ROWS) | {"largest": report.describe_largest()}
 
     async def list_databases(self, call: CallContext, _params: UrlParams) -> Any:
         """Return the name and size of each user database that the caller may read."""
@@ -183,8 +203,12 @@ def _decode_key(named: str) -> str | bytes:
 
     Raises GrpcError for invalid hex.
     """
+    return _decode_hex(named[1:]) if named.startswith("x") else named[1:]
+
+
+def _decode_hex(digits: str) -> bytes:
     try:
-        return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
+        return bytes.fromhex(digits)
     except ValueError:
         raise GrpcError(Code.INVALID_ARGUMENT, "invalid key: expected hexadecimal digits") from None
 

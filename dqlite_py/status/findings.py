@@ -29,7 +29,7 @@ from dqlite_py.status.formatting import (
     format_quantity,
 )
 from dqlite_py.status.problem import Finding, Severity, by_severity
-from dqlite_py.status.quotas import quota_findings
+from dqlite_py.status.quotas import KEYSPACE_REMEDY, quota_findings
 from dqlite_py.status.webhooks import webhook_findings
 from dqlite_py.system.escaping import printable
 
@@ -688,32 +688,26 @@ def _alarms(now: ClusterView) -> Iterator[Finding]:
         member_id = int(alarm[1] or 0)
         if alarm[2] != "NOSPACE" or member_id not in full:
             alarms.setdefault(alarm[2], []).append(member_name(now, member_id))
-    revision = max(report.status.header.revision for report in now.reports)
     for kind, members in alarms.items():
-        effect, remedy = _explain_alarm(kind, revision)
-        yield Finding(f"alarm {kind} on {_joined(members)}{effect}", remedy, Severity.CRITICAL, needs_quorum=True)
+        effect, remedy = _explain_alarm(kind)
+        problem = f"alarm {kind} on {_joined(members)}{effect}"
+        yield Finding(problem, remedy, Severity.CRITICAL, needs_quorum=True, is_about_keyspace_quota=kind == "NOSPACE")
 
 
-def _explain_alarm(kind: str, revision: int) -> tuple[str, str]:
+def _explain_alarm(kind: str) -> tuple[str, str]:
     """Return the effect of an alarm, as a suffix for the problem's text, and the remedy."""
     if kind == "NOSPACE":
-        return (
-            ": the etcd keyspace has reached its quota, so puts are refused",
-            (
-                f"delete unneeded keys, then run `etcdctl compaction --physical {revision}`, "
-                "`etcdctl defrag --cluster` and `etcdctl alarm disarm`"
-            ),
-        )
+        return ": the etcd keyspace has reached its quota, so puts are refused", KEYSPACE_REMEDY
     if kind == "CORRUPT":
         return (
             ": the members' data differs, so writes are refused",
             (
-                "run `etcdctl endpoint hashkv --cluster` to find the member that differs. If the others form a "
-                "quorum, remove it, join it again with an empty data directory, and run `etcdctl alarm disarm`. "
+                "run `dqlite-py member compare` to find the member that differs. If the others form a quorum, remove "
+                "it, join it again with an empty data directory, and run `dqlite-py member compare --clear-alarm`. "
                 f"Otherwise see {RECOVERY_PAGE}"
             ),
         )
-    return "", "run `etcdctl alarm disarm` to clear it"
+    return "", "see that server's log for the cause"
 
 
 def _differing_replicas(now: ClusterView) -> Iterator[Finding]:

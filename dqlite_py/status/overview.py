@@ -127,9 +127,10 @@ def build_overview(
     }
 
 
-def _finding_to_json(finding: Finding) -> dict[str, str]:
+def _finding_to_json(finding: Finding) -> dict[str, Any]:
     return {
         "what": capitalize(finding.problem),
         "remedy": capitalize(finding.remedy),
         "severity": "warning" if finding.severity is Severity.WARNING else "critical",
+        "keyspace_quota": finding.is_about_keyspace_quota,
     }

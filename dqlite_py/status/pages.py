@@ -25,7 +25,10 @@ CONTENT_TYPES: Final = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-STATIC_FILES: Final = ("data.html", "style.css", "dom.js", "plot.js", "status.js", "data.js", "icon.svg")
+STATIC_FILES: Final = (
+    *("data.html", "style.css", "icon.svg"),
+    *("dom.js", "plot.js", "session.js", "status.js", "data.js", "usage.js"),
+)
 # Allows only this server's files: no inline script or style, no forms, and no framing by other
 # sites.
 CONTENT_SECURITY_POLICY: Final = (
@@ -98,6 +101,7 @@ class StatusPages:
             "rows": self._browser.list_rows,
             "keys": self._browser.list_keys,
             "value": self._browser.get_value,
+            "usage": self._browser.report_usage,
         }
         if what not in reads:
             return error_page(404, "404 page not found")

@@ -30,6 +30,7 @@ class Finding:
     is_about_other_member: bool = False  # the queried servers and their cluster still work
     is_advisory: bool = False  # it never affects the exit code of `status`
     needs_quorum: bool = False  # the remedy is a write
+    is_about_keyspace_quota: bool = False  # a client with a login adds the largest consumer
 
     @property
     def text(self) -> str:

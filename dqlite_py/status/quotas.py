@@ -1,4 +1,4 @@
-"""Diagnosis of SQL databases that are near or over their size quota, for the cluster status."""
+"""Diagnosis of databases that are near or over their size quota, for the cluster status."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ from dqlite_py.status.formatting import format_size
 from dqlite_py.status.problem import Finding
 from dqlite_py.system.escaping import printable
 
+USAGE_WARNING_RATIO: Final = 0.8  # of a quota, or of the limit on open files
+KEYSPACE_REMEDY: Final = (
+    "run `dqlite-py usage` to see what fills it, and `dqlite-py reclaim` to discard its history and free space"
+)
 MAX_LISTED_DATABASES: Final = 5  # in one finding
 QUOTA_REMEDY: Final = 'raise the quota with `dqlite-py sql -c ".quota NAME BYTES"`, or delete rows and run `VACUUM`'
 REDACTED_NAMES_HINT: Final = "For database names, run `dqlite-py status` (as root, if authentication is enabled)"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from dqlite_py.kubernetes import parse_key
-from dqlite_py.pb.usage_pb2 import PathUsage, ScanUsageRequest, ScanUsageResponse
+from dqlite_py.pb.usage_pb2 import ScanUsageRequest, ScanUsageResponse
 from dqlite_py.status.formatting import format_size
 from dqlite_py.system.escaping import printable
 
@@ -24,7 +24,11 @@ class Usage:
     history_bytes: int = 0
     recent_writes: int = 0
 
-    def add(self, other: Usage | PathUsage) -> None:
+    def size_bytes(self) -> int:
+        """Return the size of the live data and the history together."""
+        return self.live_bytes + self.history_bytes
+
+    def add(self, other: Usage) -> None:
         """Add the totals of ``other`` to these."""
         self.keys += other.keys
         self.live_bytes += other.live_bytes
@@ -34,7 +38,7 @@ class Usage:
 
 
 SORT_ORDERS: Final[Mapping[str, Callable[[Usage], int]]] = {
-    "size": lambda usage: usage.live_bytes + usage.history_bytes,
+    "size": Usage.size_bytes,
     "keys": lambda usage: usage.keys,
     "writes": lambda usage: usage.recent_writes,
 }
@@ -52,23 +56,32 @@ class Ranking:
         self._are_groups_adjacent = are_groups_adjacent
         self._groups: dict[bytes, Usage] = {}
         self._merged = Usage()
+        self._cutoff = -1  # at least MAX_ROWS groups have this weight
 
-    def add(self, name: bytes, usage: Usage | PathUsage) -> None:
+    def add(self, name: bytes, usage: Usage) -> None:
         """Add ``usage`` to the group ``name``."""
         if name not in self._groups:
-            if len(self._groups) == 2 * MAX_ROWS:
-                for small, _ in self.largest_first()[MAX_ROWS:]:
-                    self._merged.add(self._groups.pop(small))
+            self._make_room()
             self._groups[name] = Usage()
         self._groups[name].add(usage)
 
-    def largest_first(self) -> list[tuple[bytes, Usage]]:
+    def _make_room(self) -> None:
+        groups = self._groups
+        if self._are_groups_adjacent and groups and self._weigh(groups[next(reversed(groups))]) <= self._cutoff:
+            self._merged.add(groups.popitem()[1])  # it is complete and too small, which saves sorting it
+        elif len(groups) == 2 * MAX_ROWS:
+            ranked = self._largest_first()
+            self._cutoff = self._weigh(ranked[MAX_ROWS - 1][1])
+            for name, _ in ranked[MAX_ROWS:]:
+                self._merged.add(groups.pop(name))
+
+    def _largest_first(self) -> list[tuple[bytes, Usage]]:
         """Return the groups that have not been merged. Equal groups are in the order of their names."""
         return sorted(self._groups.items(), key=lambda group: (-self._weigh(group[1]), group[0]))
 
     def as_json(self, limit: int) -> dict[str, Any]:
         """Return the ``limit`` largest groups, and the sum of all others."""
-        groups, others = self.largest_first(), Usage()
+        groups, others = self._largest_first(), Usage()
         others.add(self._merged)
         for _, usage in groups[limit:]:
             others.add(usage)
@@ -90,18 +103,20 @@ class UsageReport:
         self._total = Usage()
         self._kinds, self._namespaces = Ranking(order), Ranking(order)
         self._prefixes = Ranking(order, are_groups_adjacent=True)
-        self._consumers = Ranking("size")
+        # A consumer is a kind in one namespace, or a prefix outside Kubernetes. Its keys are adjacent.
+        self._consumer = self._largest = (b"", Usage())
 
     def add(self, chunk: ScanUsageResponse) -> None:
         """Count the response to ``next_request``."""
         self._revision, self._recent_after_revision = chunk.revision, chunk.recent_after_revision
         self._is_restricted |= chunk.is_restricted
-        for usage in chunk.paths:
-            self._add_path(usage.path, usage)
+        for row in chunk.paths:
+            usage = Usage(row.keys, row.live_bytes, row.history_versions, row.history_bytes, row.recent_writes)
+            self._add_path(row.path, usage)
         has_more = chunk.HasField("cursor")
         self.next_request = ScanUsageRequest(prefix=self._prefix, cursor=chunk.cursor) if has_more else None
 
-    def _add_path(self, path: bytes, usage: PathUsage) -> None:
+    def _add_path(self, path: bytes, usage: Usage) -> None:
         self._total.add(usage)
         consumer = path[: path.find(b"/", len(self._prefix) + 1) + 1 or None]
         self._prefixes.add(consumer, usage)
@@ -111,14 +126,18 @@ class UsageReport:
             self._kinds.add(kind, usage)
             self._namespaces.add(namespace, usage)
             consumer = b"%s in namespace %s" % (kind, namespace) if namespace else kind
-        self._consumers.add(consumer, usage)
+        if consumer == self._consumer[0]:
+            self._consumer[1].add(usage)
+        else:
+            self._consumer = (consumer, usage)
+        if self._consumer[1].size_bytes() > self._largest[1].size_bytes():
+            self._largest = self._consumer
 
     def describe_largest(self) -> str:
         """Return a printable sentence, without a period, that names the largest consumer. It is empty without keys."""
-        consumers = self._consumers.largest_first()
-        if not consumers:
+        name, usage = self._largest
+        if not name:
             return ""
-        name, usage = consumers[0]
         return (
             f"The largest consumer {'that you may read ' if self._is_restricted else ''}is {printable(_text(name))}, "
             f"with {format_size(usage.live_bytes)} of live data and {format_size(usage.history_bytes)} of history"

@@ -43,7 +43,7 @@ def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_pat
         assert code == 0, printed
         (aside,) = first.address.data_dir.glob("before-restore-*")
         assert f"kept in {aside}" in printed
-        assert "etcdctl auth status" in printed
+        assert "dqlite-py auth status" in printed
         first.start()
         after = first.client.status().header
         assert after.cluster_id != before.cluster_id

@@ -87,7 +87,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(cluster: Cluster, capsys) -> Non
         assert main(["status", "--cluster", "--endpoints", first.address.client]) == 1
         (line,) = capsys.readouterr().err.splitlines()
         assert "NOSPACE on n1" in line
-        assert "etcdctl alarm disarm" in line
+        assert "dqlite-py reclaim" in line
     finally:
         alarm.action = rpc_pb2.AlarmRequest.DEACTIVATE
         first.client.call(alarm)

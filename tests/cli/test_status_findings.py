@@ -169,8 +169,8 @@ def test_problems_of_the_queried_servers_count_without_the_cluster_flag(second: 
 @pytest.mark.parametrize(
     ("alarm", "remedies"),
     [
-        ("NOSPACE", ["etcdctl compaction --physical 7", "etcdctl defrag", "etcdctl alarm disarm"]),
-        ("CORRUPT", ["etcdctl endpoint hashkv", "etcdctl alarm disarm"]),
+        ("NOSPACE", ["dqlite-py usage", "dqlite-py reclaim"]),
+        ("CORRUPT", ["dqlite-py member compare --clear-alarm"]),
     ],
 )
 def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[str], capsys) -> None:

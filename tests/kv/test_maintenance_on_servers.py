@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -70,7 +71,7 @@ def into_the_file(member: ServerProcess) -> None:
 
 
 @pytest.mark.core
-def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compared: Cluster) -> None:
+def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compared: Cluster, capsys) -> None:
     member = next(m for m in compared.members if m is not compared.wait_leader())
     into_the_file(member)
     member_id = member.client.status().header.member_id
@@ -85,6 +86,18 @@ def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compar
             other.client.put(b"k", b"v")
         assert (refusal.value.code, refusal.value.text) == ("DATA_LOSS", "etcdserver: corrupt cluster")
         assert other.client.range(b"busy").count == 1
+    healthy = next(other for other in compared.members if other is not member)
+    compare = ["member", "compare", "--clear-alarm", "-ojson", f"--endpoints={healthy.address.client}"]
+    assert main(compare) == 1
+    checksums = {row["name"]: row["checksum"] for row in json.loads(capsys.readouterr().out)}
+    assert [name for name in checksums if checksums[name] != checksums[healthy.name]] == [member.name]
+    member.kill()
+    compared.wait_leader()
+    assert main(compare) == 1  # it could return with its damage
+    assert alarms_of(healthy) == raised
+    eventually(lambda: healthy.client.call(rpc.MemberRemoveRequest(ID=member_id)), "the removal")
+    assert main(compare) == 0
+    healthy.client.put(b"k", b"v")
 
 
 @pytest.mark.parametrize("is_previous_release", [False, True])

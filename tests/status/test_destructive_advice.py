@@ -77,7 +77,7 @@ def test_a_remedy_that_is_a_write_waits_for_a_quorum(leader: int) -> None:
     server.status.errors.append("memberID:1 alarm:NOSPACE ")
     server.description.auth_enabled = False
     server.description.databases_near_quota.add(name="shop", size_bytes=2, quota_bytes=1)
-    writes = [line for line in advice([server], {}).splitlines() if "alarm disarm" in line or ".quota" in line]
+    writes = [line for line in advice([server], {}).splitlines() if "dqlite-py reclaim" in line or ".quota" in line]
     assert ["quorum" in line for line in writes] == [not leader] * 2
 
 

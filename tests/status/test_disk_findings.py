@@ -46,4 +46,4 @@ def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(available_mib:
 @pytest.mark.parametrize(("available_mib", "advises_disarming"), [(10, False), (500, True)])
 def test_disarming_is_advised_only_for_a_quota_alarm(available_mib: int, advises_disarming: bool) -> None:
     (finding,) = shown(available_mib, "memberID:2 alarm:NOSPACE ")["findings"]
-    assert ("alarm disarm" in finding["remedy"]) == advises_disarming
+    assert ("dqlite-py reclaim" in finding["remedy"]) == advises_disarming

@@ -92,7 +92,7 @@ def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
 @pytest.mark.parametrize(
     ("hour", "now", "status", "what", "remedy"),
     [
-        ({}, {}, {"dbSize": 90, "dbSizeQuota": 100}, "90%", "defrag"),
+        ({}, {}, {"dbSize": 90, "dbSizeQuota": 100}, "90%", "dqlite-py reclaim"),
         ({}, {"files": 90, "files_most": 100}, {}, "90 of 100", "LimitNOFILE"),
         ({"syncing_s": [0.0, 4.0], "syncs": [0.0, 10.0]}, {}, {}, "400 ms", "disk"),
     ],

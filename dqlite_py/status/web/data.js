@@ -2,15 +2,13 @@
 
 import { element, fetchJson, userText, withCommands } from "./dom.js";
 import { measure } from "./plot.js";
+import { LOGIN, read } from "./session.js";
+import { usage } from "./usage.js";
 
 const [places, shown, leave] = ["#places", "#shown", "#leave"].map((one) => document.querySelector(one));
-const LOGIN = "dqlite-py login"; // the key in sessionStorage, which is per tab and per port
+let latestView = 0; // a slow response must not replace a later view, or follow a logout
 
 const at = (where) => `#${new URLSearchParams(where)}`;
-const read = (what, asked = {}) =>
-  fetchJson(`/status/data/${what}?${new URLSearchParams(asked)}`, {
-    headers: { authorization: sessionStorage.getItem(LOGIN) ?? "" },
-  });
 
 // --- logging in -----------------------------------------------------------------------------------
 function field(label, attributes) {
@@ -18,6 +16,7 @@ function field(label, attributes) {
 }
 
 async function logIn(reason) {
+  latestView += 1;
   leave.hidden = true;
   places.replaceChildren();
   const { users, closed } = await fetchJson("/status/login");
@@ -27,7 +26,7 @@ async function logIn(reason) {
   const form = element(
     "form",
     { class: "login" },
-    element("h1", {}, "Data browser"),
+    element("h1", {}, "Log in"),
     element("p", {}, ...withCommands(why)),
     ...(users
       ? [field("User", { name: "name", autocomplete: "username" }), field("Password", { name: "password", type: "password", autocomplete: "current-password" })]
@@ -170,18 +169,32 @@ async function rows({ database, table: name, skip = "0" }) {
   ];
 }
 
+async function databaseLinks(where) {
+  const link = (text, target, isHere) => element("a", { href: at(target), "aria-current": isHere && "true" }, text);
+  const links = (await read("databases")).map(({ name }) => link(userText(name), { database: name }, name === where.database));
+  return [link("etcd keys", { prefix: "" }, !where.database), ...links];
+}
+
 async function show() {
   const where = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
-  const page = where.key ? one : where.table ? rows : where.database ? tables : keys;
+  const view = ++latestView;
+  const isUsage = "usage" in where;
+  document.title = `${isUsage ? "Usage" : "Data browser"} · dqlite-py`;
+  for (const tab of document.querySelectorAll("header nav a[href*=data]")) {
+    tab.ariaCurrent = Boolean(tab.hash) === isUsage ? "page" : null;
+  }
+  const page = isUsage ? usage : where.key ? one : where.table ? rows : where.database ? tables : keys;
   if (!sessionStorage.getItem(LOGIN)) return logIn("");
   try {
-    const databases = await read("databases");
-    const link = (text, target, isHere) => element("a", { href: at(target), "aria-current": isHere && "true" }, text);
-    const links = databases.map(({ name }) => link(userText(name), { database: name }, name === where.database));
-    places.replaceChildren(link("etcd keys", { prefix: "" }, !where.database), ...links);
-    shown.replaceChildren(...(await page(where)).filter((part) => part !== ""));
+    if (isUsage) shown.replaceChildren(element("h1", {}, "Counting keys…"));
+    const links = isUsage ? [] : await databaseLinks(where);
+    if (view === latestView) places.replaceChildren(...links);
+    const parts = await page(where);
+    if (view !== latestView) return undefined;
+    shown.replaceChildren(...parts.filter((part) => part !== ""));
     leave.hidden = false;
   } catch (error) {
+    if (view !== latestView) return undefined;
     if (error.status === 401) await logIn("");
     else shown.replaceChildren(element("p", { class: "refused", role: "alert" }, `${error.message}.`));
   }

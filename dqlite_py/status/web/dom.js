@@ -23,8 +23,8 @@ export function withCommands(text) {
   return text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
 }
 
-export async function fetchJson(path, options = {}) {
-  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(15000) });
+export async function fetchJson(path, options = {}, timeoutMs = 15000) {
+  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeoutMs) });
   const body = await response.json();
   if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
   return body;

@@ -2,6 +2,8 @@
 
 import { element, fetchJson, userText, withCommands } from "./dom.js";
 import { plot, timeRangeMin } from "./plot.js";
+import { LOGIN } from "./session.js";
+import { readUsage } from "./usage.js";
 
 const REFRESH_MS = 15000;
 const [verdict, details, summary, members, tiles, range, seen] = [
@@ -9,6 +11,7 @@ const [verdict, details, summary, members, tiles, range, seen] = [
 ].map((selector) => document.querySelector(selector));
 let updatedAt = "";
 let verdictKey = "";
+let largestConsumer; // the promise of a sentence; the keys are counted once while a quota finding lasts
 
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 const quantity = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
@@ -23,12 +26,23 @@ function setVerdict(severity, heading, ...children) {
   verdict.replaceChildren(...parts);
 }
 
-function finding({ what, remedy, severity }) {
+// The overview needs no login, so it cannot name keys. The user's own usage report does.
+function consumerNote() {
+  const link = (text) => element("a", { href: "/status/data.html#usage" }, text);
+  if (!sessionStorage.getItem(LOGIN)) return element("p", {}, link("Log in to see the largest consumer"));
+  largestConsumer ??= readUsage().then(({ largest }) => largest, (error) => `The largest consumer is unknown (${error.message})`);
+  const note = element("p", {}, link("Show usage"));
+  largestConsumer.then((text) => text && note.prepend(userText(`${text}.`), " "));
+  return note;
+}
+
+function finding({ what, remedy, severity, keyspace_quota: isAboutQuota }) {
   return element(
     "li",
     { class: severity },
     element("span", { class: "severity" }, capitalize(severity)),
     element("h2", {}, userText(what)),
+    isAboutQuota ? consumerNote() : "",
     remedy && element("p", {}, ...withCommands(`${remedy}.`)),
   );
 }
@@ -44,6 +58,7 @@ function drawVerdict(overview) {
   const identity = name ? [userText(name), " · ID ", id] : [id];
   const facts = element("p", {}, "Cluster ", ...identity, ` · ${size} · `, ...leadership);
   document.title = `${findings.length ? `(${findings.length}) ` : ""}Cluster ${name || clusterId} · dqlite-py`;
+  if (!findings.some((one) => one.keyspace_quota)) largestConsumer = undefined;
   if (!findings.length) return setVerdict("healthy", "Cluster is healthy", facts);
   const list = element("ul", { class: "findings" }, ...findings.map(finding));
   return setVerdict(findings[0].severity, `${quantity(findings.length, "problem")} found`, facts, list);

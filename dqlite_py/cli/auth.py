@@ -1,0 +1,129 @@
+"""``dqlite-py auth``: access control for users that log in with a certificate or a bearer token."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import click
+
+from dqlite_py.auth.state import READWRITE, ROOT_NAME, SQL_KEY_PREFIX
+from dqlite_py.cli.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    connection_and_output_options,
+    connection_options,
+    parse_endpoints,
+)
+from dqlite_py.cli.output import print_table
+from dqlite_py.cli.rpc import ServerConnection, fetch_members
+from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.pb import auth_pb2
+from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.system.escaping import printable
+from dqlite_py.system.tls import der, pem
+
+
+@click.group("auth", cls=SuggestingGroup)
+def command() -> None:
+    """Control the access of users that have a certificate or a bearer token.
+
+    These commands need the role root. For passwords and for permissions on keys, use etcdctl.
+    """
+
+
+@command.command("status")
+@connection_and_output_options
+def status_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
+    """Show whether authentication is enabled, and list the users."""
+    with _connect(endpoints, tls) as server:
+        is_enabled = server.call(rpc.AuthStatusRequest()).enabled
+        users = [{"user": name, "roles": _roles_of(server, name)} for name in _users(server)]
+    if output == "json":
+        click.echo(json.dumps({"enabled": is_enabled, "users": users}, indent=2))
+    else:
+        click.echo(f"Authentication: {'enabled' if is_enabled else 'disabled'}")
+        print_table(users)
+
+
+@command.command("grant")
+@click.argument("name", metavar="USER")
+@click.option("--database", default="", metavar="NAME", help="Let the user read and write this SQL database.")
+@click.option("--root", is_flag=True, help="Give the user the role root, which has every permission.")
+@connection_options
+def grant_command(name: str, database: str, root: bool, endpoints: str, tls: ClientTlsOptions) -> None:
+    """Give a user access to an SQL database, or to everything.
+
+    A user that does not exist is created without a password.
+    """
+    if root == bool(database):
+        raise click.UsageError("pass either --database NAME or --root")
+    if not name:
+        raise click.UsageError("USER must not be empty")
+    role = ROOT_NAME if root else SQL_KEY_PREFIX.decode() + database
+    with _connect(endpoints, tls) as server:
+        if database:
+            if role not in server.call(rpc.AuthRoleListRequest()).roles:
+                server.call(rpc.AuthRoleAddRequest(name=role))
+            permission = auth_pb2.Permission(permType=READWRITE, key=role.encode())
+            server.call(rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission))
+        _grant_role(server, name, role)
+    click.echo(printable(f"User {name} has the role {role}."))
+
+
+@command.command("enable")
+@connection_options
+def enable_command(endpoints: str, tls: ClientTlsOptions) -> None:
+    """Enable authentication, and create the user root if needed.
+
+    The user of your client certificate must have the role root. The servers must accept certificates
+    as logins (--client-cert-auth), as installed services do.
+    """
+    with _connect(endpoints, tls) as server:
+        name = _certificate_user(server)
+        if name is None:
+            raise CallRefused("you would be locked out without a client certificate; see docs/authentication.md")
+        if name not in _users(server) or ROOT_NAME not in _roles_of(server, name):
+            grant = f"dqlite-py auth grant {shlex.quote(name)} --root"
+            raise CallRefused(printable(f"your certificate would be locked out. First run `{grant}`"))
+        _grant_role(server, ROOT_NAME, ROOT_NAME)
+        server.call(rpc.AuthEnableRequest())
+    click.echo("Authentication is enabled.")
+
+
+@command.command("remove")
+@click.argument("name", metavar="USER")
+@connection_options
+def remove_command(name: str, endpoints: str, tls: ClientTlsOptions) -> None:
+    """Delete a user, which revokes its access."""
+    with _connect(endpoints, tls) as server:
+        if name == _certificate_user(server):
+            raise CallRefused(f"cannot remove {printable(name)}, because your own certificate would be locked out")
+        server.call(rpc.AuthUserDeleteRequest(name=name))
+    click.echo(f"Removed user {printable(name)}.")
+
+
+def _connect(endpoints: str, tls: ClientTlsOptions) -> ServerConnection:
+    return ServerConnection(fetch_members(parse_endpoints(endpoints, tls))[0])
+
+
+def _certificate_user(server: ServerConnection) -> str | None:
+    """Return the common name of the client certificate that the connection uses, if any."""
+    tls = server.target.tls
+    if tls is None or not tls.cert:
+        return None
+    return der.read_certificate(pem.sort_leaf_first(pem.read_certificates(tls.cert))[0].der).name
+
+
+def _users(server: ServerConnection) -> list[str]:
+    return list(server.call(rpc.AuthUserListRequest()).users)
+
+
+def _roles_of(server: ServerConnection, name: str) -> list[str]:
+    return list(server.call(rpc.AuthUserGetRequest(name=name)).roles)
+
+
+def _grant_role(server: ServerConnection, name: str, role: str) -> None:
+    if name not in _users(server):
+        server.call(rpc.AuthUserAddRequest(name=name, options=auth_pb2.UserAddOptions(no_password=True)))
+    server.call(rpc.AuthUserGrantRoleRequest(user=name, role=role))

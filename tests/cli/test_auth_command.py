@@ -1,0 +1,54 @@
+"""``dqlite-py auth`` gives an application one database, and does not lock out its own certificate."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.cli.main import main
+from harness.pki import Authority
+from harness.processes import Cluster
+from harness.tls_servers import tls_server
+
+pytestmark = pytest.mark.process
+
+
+def test_an_application_gets_and_loses_access(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ca = Authority(tmp_path / "pki")
+    pairs = {name: ca.issue(name) for name in ("client", "app")}
+
+    def run(user: str, *words: str, code: int = 0) -> str:
+        files = [f"--cacert={ca.path}", f"--cert={pairs[user].certificate}", f"--key={pairs[user].key}"]
+        assert main([*words, f"--endpoints={server.address.client}", *files]) == code
+        return "".join(capsys.readouterr())
+
+    flags = (f"--trusted-ca-file={ca.path}", "--client-cert-auth")
+    with tls_server(tmp_path / "server", ca.issue("server", ["127.0.0.1"]), *flags) as server:
+        for database in ("shop", "shop2"):
+            run("client", "sql", database, "--create", "-c", "CREATE TABLE t(a)")
+        assert "auth grant client --root" in run("client", "auth", "enable", code=1)
+        run("client", "auth", "grant", "app", code=2)
+        run("client", "auth", "grant", "app", "--root", "--database=shop", code=2)
+        for _ in range(2):
+            run("client", "auth", "grant", "client", "--root")
+            run("client", "auth", "enable")
+            run("client", "auth", "grant", "app", "--database=shop")
+        roles = {"app": "dqlite/sql/shop", "client": "root", "root": "root"}
+        users = [{"user": user, "roles": [role]} for user, role in roles.items()]
+        assert json.loads(run("client", "auth", "status", "-ojson")) == {"enabled": True, "users": users}
+        run("app", "sql", "shop", "-c", "INSERT INTO t VALUES(1)")
+        assert "permission denied" in run("app", "sql", "shop2", "-c", "SELECT * FROM t", code=1)
+        assert "permission denied" in run("app", "auth", "grant", "app", "--root", code=1)
+        run("client", "auth", "remove", "client", code=1)
+        run("client", "auth", "remove", "app")
+        assert "permission denied" in run("app", "sql", "shop", "-c", "SELECT * FROM t", code=1)
+
+
+def test_authentication_is_not_enabled_without_a_certificate(capsys: pytest.CaptureFixture[str]) -> None:
+    with Cluster(size=1) as cluster:
+        endpoints = f"--endpoints={cluster.start().endpoints[0]}"
+        assert main(["auth", "enable", endpoints]) == 1
+        assert main(["auth", "status", endpoints]) == 0
+        assert "disabled" in capsys.readouterr().out
