@@ -100,6 +100,12 @@ def _check_set(facts: Facts) -> None:
 def _check_cluster(facts: Facts) -> None:
     """Raise StartRefused unless the service can be a member of the cluster that its flags and token name."""
     cluster, servers = facts.cluster, facts.settings.configured.value("server")
+    if urls := cluster.running_old_servers:
+        raise StartRefused(
+            reason=f"a cluster with this token runs at {', '.join(urls)}, where the backup's servers were, so a "
+            f"rebuild would create a second one. To join it, pass --server {urls[0]} instead of --cluster-init and "
+            "--restore. Otherwise turn those machines off"
+        )
     if facts.service.has_data:
         if facts.is_asked_to_join and (facts.request.flags.only("initial-cluster") or not servers):
             _check_listed_peers(facts)

@@ -13,6 +13,7 @@ from dqlite_py.cli.installer.etcd_settings import Translation, translate
 from dqlite_py.cli.installer.facts import Command, Facts
 from dqlite_py.cli.installer.k3s import Datastore
 from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
+from dqlite_py.cli.installer.k3s_migration import REVISION_BUMP
 from dqlite_py.cli.installer.settings import Settings, revised
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.address_choice import choose_address, is_ip_address
@@ -47,6 +48,8 @@ def choose(facts: Facts) -> Choices:
         saved = settings.saved.plus(translation.flags)
         if facts.request.k3s and not settings.configured.only("snapshot-schedule"):
             saved = saved.with_defaults(DEFAULT_BACKUPS)
+        if facts.rebuilds_k3s and not settings.configured.only("bump-revision|mark-compacted"):
+            saved = saved.plus(REVISION_BUMP)  # agents that have survived saw later revisions
         address = _address(facts)
         settings = revised(settings, saved, address, _following_flags(facts, address))
     elif settings.signs_certificates:

@@ -30,6 +30,10 @@ _RETRY_INTERVAL_S: Final = 1.0
 
 def read_cluster(facts: Facts) -> Cluster:
     """Contact the servers that the flags name. A failure is a fact too, which the checks judge."""
+    if facts.rebuilds_k3s:
+        from dqlite_py.cli.installer.rebuild import read_backup  # it imports most of the server
+
+        return read_backup(facts)
     settings, secret = facts.settings, split_token(facts.request.token)[0] or facts.service.token
     servers = settings.configured.items("server")
     if not secret:

@@ -97,6 +97,7 @@ class Cluster:
     id: int = 0
     member_addresses: tuple[str, ...] = ()
     k3s: K3sState | None = None  # None if it cannot be read before the member runs
+    running_old_servers: tuple[str, ...] = ()  # the URLs of members that run where the restored cluster ran
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +123,12 @@ class Facts:
         """The recorded migration, if it was interrupted."""
         migration = self.k3s.migration if self.k3s else None
         return migration if migration and not migration.is_finished else None
+
+    @property
+    def rebuilds_k3s(self) -> bool:
+        """Whether this run creates the datastore of k3s from a backup that its flags name."""
+        is_restore = bool(self.settings.saved.value("restore")) and not self.settings.config_file
+        return self.sets_up_k3s and is_restore and not self.service.has_data
 
     @property
     def sets_up_k3s(self) -> bool:

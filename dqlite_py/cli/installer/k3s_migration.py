@@ -31,7 +31,7 @@ UNFINISHED: Final = (
     f"`{UNDO_COMMAND}`"
 )
 # The database file of a stopped etcd can lack its last writes, which clients may have seen.
-_REVISION_BUMP: Final = ("--bump-revision=1000000000", "--mark-compacted")
+REVISION_BUMP: Final = ("--bump-revision=1000000000", "--mark-compacted")
 _ETCD_FINALIZER: Final = "wrangler.cattle.io/managed-etcd-controller"
 
 
@@ -79,7 +79,7 @@ def unfinished_migration(layout: Layout) -> Migration | None:
 
 def with_imported_data(settings: Settings, migration: Migration) -> Settings:
     """Return the settings with which the server starts from the imported snapshot."""
-    bump = _REVISION_BUMP if migration.source is Datastore.ETCD else ()
+    bump = REVISION_BUMP if migration.source is Datastore.ETCD else ()
     flags = settings.flags.with_defaults(f"--restore={restore.snapshot_copy(settings.layout)}", *bump)
     return replace(settings, flags=flags)
 

@@ -101,6 +101,8 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
         yield Step("record k3s's shared settings in the datastore", save, partial(json.dumps, choices.record))
     yield save_token(k3s, layout, "" if k3s.configured_secret() else choices.secret)
     yield from _drop_ins(k3s, settings, {**choices.inherited, "tls-san": virtual_ip})
+    if state.bootstrap_keys and not migration_of(facts) and not (facts.service.has_data and k3s.stored_secret()):
+        yield Step("prepare k3s for the data of an existing cluster", partial(_adopt_cluster, settings, k3s))
     yield run("systemctl", "daemon-reload")
     yield run("systemctl", "enable", "--quiet", K3S_UNIT)
     yield Step(f"run systemctl restart {K3S_UNIT}", _restart)
@@ -168,6 +170,13 @@ def _unit_drop_in(k3s: K3s, layout: Layout) -> Step:
     units = f"{layout.unit} {PROXY_UNIT} {ADDRESS_UNIT}.path"
     variables = "" if k3s.environment_file else f"\n[Service]\nEnvironmentFile=-{_token_file(k3s, layout)}\n"
     return write(unit_drop_in(layout), f"[Unit]\nWants={units}\nAfter={units}\n{variables}")
+
+
+def _adopt_cluster(settings: Settings, k3s: K3s) -> None:
+    from dqlite_py.cli.installer import k3s_bootstrap, rebuild  # they need installed packages
+
+    k3s_bootstrap.prefer_datastore(k3s)  # the machine may have served the cluster after the time of its backup
+    rebuild.take_over_node(local_client(settings), k3s)
 
 
 def _save_record(settings: Settings, record: Mapping[str, str], previous: K3sState) -> None:

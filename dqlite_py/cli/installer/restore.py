@@ -60,7 +60,7 @@ def import_snapshot(layout: Layout, program: Program, *source: str) -> None:
 
 
 def _copy(source: str, copy: Path, layout: Layout, program: Program) -> None:
-    if copy == snapshot_copy(layout) and (kind := _foreign_format(source)):
+    if copy == snapshot_copy(layout) and (kind := foreign_format(source)):
         import_snapshot(layout, program, kind, source)
         return
     delete(copy)
@@ -72,7 +72,8 @@ def _copy(source: str, copy: Path, layout: Layout, program: Program) -> None:
         shutil.chown(path, layout.name)
 
 
-def _foreign_format(path: str) -> str:
+def foreign_format(path: str) -> str:
+    """Return the source kind with which `dqlite-py import` converts a file; "" if it needs no conversion."""
     from dqlite_py.transfer.etcd_file import is_snapshot  # it needs installed packages
 
     with open(path, "rb") as file:

@@ -1,0 +1,162 @@
+"""Real k3s nodes, recovered with one command per machine, and with the sequences of release 0.4.0's manual.
+
+``make k3s`` runs this module. test_real_k3s.py has the rollback to a snapshot from before a key rotation.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from harness.processes import eventually
+from tests.install.k3s_cluster import CONFIGMAPS, TIMEOUT_S, Cluster, set_up
+from tests.install.k3s_page import HEALTH
+from tests.install.k3s_servers import K3S_DATA, K3S_NODES, call, invocation_id, k3s_program, watch, without_download
+from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout
+from tests.install.recovery_pages import EXAMPLE_TIME, PAGES, SNAPSHOT, follow, released_pages, wait_until_archived
+from tests.install.roots import SystemdMachine, booted
+from tests.install.services import refusal
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.long,
+    pytest.mark.timeout(7200),  # k3s may have to be built
+    pytest.mark.requires(*K3S_NODES, *PACKAGE_TOOLS),
+]
+
+NEW_TOKEN = "the-rotated-token-of-k3s"
+
+
+@contextmanager
+def caches_reloaded(machine: SystemdMachine) -> Iterator[None]:
+    """Assert that no watch can resume from before the block."""
+    version = call(machine, "GET", CONFIGMAPS)["metadata"]["resourceVersion"]
+    yield
+    with watch(machine, CONFIGMAPS, version) as stream:
+        (event,) = eventually(stream.events, "the watch is refused", TIMEOUT_S)
+    assert (event["type"], event["object"]["code"]) == ("ERROR", 410)
+
+
+@contextmanager
+def undone(cluster: Cluster) -> Iterator[None]:
+    """Delete and create an object. The block must undo both."""
+    first, expected = cluster.machines[0], copy.deepcopy(cluster.ledger)
+    cluster.ledger.delete(first, next(iter(expected.acknowledged)))
+    cluster.ledger.create(first, "secrets")
+    with caches_reloaded(first):
+        yield
+    cluster.ledger = expected
+
+
+def assert_node_passwords_accepted(machines: Sequence[SystemdMachine]) -> None:
+    def log(machine: SystemdMachine) -> str:
+        return (machine.path / "var/log/units/k3s.service.log").read_text()
+
+    for machine in machines:
+        secret = f"kubectl get secret -n kube-system {machine.name}.node-password.k3s"
+        eventually(lambda secret=secret: machines[0].run(secret).returncode == 0, "a node password", TIMEOUT_S, 1.0)
+        assert "hash does not match" not in log(machine)
+
+
+def rotate_token(cluster: Cluster) -> None:
+    cluster.machines[0].check_output(f'k3s token rotate --token "$(cat /{K3S_DATA}/token)" --new-token {NEW_TOKEN}')
+    for machine in cluster.machines:
+        machine.check_output(f"K3S_TOKEN={NEW_TOKEN} dqlite-py service install --k3s")
+
+
+@dataclass
+class Manual:
+    """The procedures of one release's manual."""
+
+    pages: Sequence[Path]
+
+    def point_in_time(self, cluster: Cluster, meanwhile: Callable[[Cluster], None] | None = None) -> None:
+        first = cluster.machines[0]
+        follow("archive", cluster.machines, {"--snapshot-changes 1m": "--snapshot-changes 5s"}, self.pages)
+        eventually(lambda: any((first.path / "mnt/backup").glob("base-*.zip")), "a base snapshot", TIMEOUT_S)
+        cluster.ledger.create(first, "secrets")
+        moment = first.check_output("date '+%F %T.%3N'").strip()
+        with undone(cluster):
+            if meanwhile:
+                meanwhile(cluster)
+            wait_until_archived(first, moment)
+            follow("until", cluster.machines, {EXAMPLE_TIME: moment}, self.pages)
+
+    def point_before_token_rotation(self, cluster: Cluster) -> None:
+        self.point_in_time(cluster, rotate_token)
+        for machine in cluster.machines:
+            assert invocation_id(machine)
+            passwords = machine.check_output(f"cut -d, -f1 /{K3S_DATA}/cred/passwd")
+            assert {*passwords.split()} == {NEW_TOKEN}
+        cluster.machines[0].check_output("systemctl restart k3s")  # it compares its files with the datastore
+
+    def rollback(self, cluster: Cluster) -> None:
+        cluster.machines[0].check_output(f"mkdir -p /mnt/backup && dqlite-py snapshot save /{SNAPSHOT}")
+        with undone(cluster):
+            follow("rollback", cluster.machines, pages=self.pages)
+
+    def reset_and_rejoin(self, cluster: Cluster) -> None:
+        survivor, *others = cluster.machines
+        survivor.check_output(HEALTH)  # after this read, it has all writes
+        with caches_reloaded(survivor):
+            for machine in others:
+                machine.power_off()
+            follow("reset", cluster.machines, pages=self.pages)
+        for machine in others:
+            machine.boot()
+        follow("rejoin", cluster.machines, pages=self.pages)
+
+    def reset_and_replace(self, cluster: Cluster) -> None:
+        survivor, *others = cluster.machines
+        survivor.check_output(HEALTH)
+        with caches_reloaded(survivor):
+            for machine in others:
+                machine.lose_disk()
+            follow("reset", cluster.machines, pages=self.pages)
+        cluster.prepare(others)
+        follow("add", cluster.machines, pages=self.pages)
+        assert_node_passwords_accepted(others)
+
+    def rebuild(self, cluster: Cluster) -> None:
+        first, *others = cluster.machines
+        token, saved = first.check_output("dqlite-py service token").strip(), first.path.with_name("backup")
+        first.check_output("dqlite-py snapshot save --dir /mnt/backup")
+        shutil.copytree(first.path / "mnt/backup", saved, ignore=shutil.ignore_patterns("*.part"))
+        with undone(cluster):
+            first.lose_disk()
+            cluster.prepare([first])
+            saved.rename(first.path / "mnt/backup")
+            command = without_download("dqlite-py service install --k3s --cluster-init --restore /mnt/backup")
+            assert "K3S_TOKEN" in refusal(first, command)
+            assert "10.0.0.2" in refusal(first, f"{command} --token {token}")
+            for machine in others:
+                machine.lose_disk()
+            cluster.prepare(others)
+            if self.pages is PAGES:
+                follow("rebuild", cluster.machines, {"TOKEN": token})
+            else:  # that manual has the token and the last step in its text
+                follow("rebuild", cluster.machines, {"--cluster-init": f"--cluster-init --token {token}"}, self.pages)
+                for machine in cluster.machines:
+                    machine.check_output(without_download(f"dqlite-py service install --k3s --token {token}"))
+        assert_node_passwords_accepted(cluster.machines)
+
+
+def test_k3s_is_recovered_with_one_command_per_machine(tmp_path: Path, may_build: bool) -> None:
+    k3s, manual = k3s_program(build=may_build), Manual(PAGES)
+    with booted(3, tmp_path) as machines:
+        cluster = Cluster(machines, k3s, deb_of_checkout())
+        cluster.run(set_up, manual.point_before_token_rotation, manual.rebuild, manual.reset_and_replace)
+
+
+def test_k3s_is_recovered_with_the_sequences_of_an_earlier_manual(tmp_path: Path, may_build: bool) -> None:
+    """test_recovery_pages.py runs the same sequences on three machines."""
+    k3s, manual = k3s_program(build=may_build), Manual(released_pages(tmp_path))
+    with booted(2, tmp_path) as machines:
+        cluster = Cluster(machines, k3s, deb_of_checkout())
+        cluster.run(set_up, manual.point_in_time, manual.rollback, manual.reset_and_rejoin, manual.rebuild)
