@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 
+from dqlite_py.backup import scratch
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
@@ -92,11 +93,12 @@ def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], time
             reason=f"{directory} contains no complete member. Run this command on another server, or start a new "
             f"cluster from a backup with `dqlite-py service install{layout.option} --cluster-init --restore PATH`"
         )
+    scratch.remove_abandoned(directory)  # a killed command leaves its copy of the backup
     return InstalledMachine(layout, config, token, timeout_s, Flags(tuple(flags)).items("cluster-reset-ignore"))
 
 
 def _say_members(machine: InstalledMachine) -> None:
-    status = announcements.query(machine.config.member.advertise_peer_urls[0], machine.token)
+    status = announcements.query(machine.current_url(machine.config.member.advertise_peer_urls), machine.token)
     names = ", ".join(sorted(printable(member["name"]) for member in status.get("members", ())))
     members = f" Its members are: {names}." if names else ""
     say(f"This machine is a member of the recovered cluster {member_files.cluster_id(machine.directory):x}.{members}")
@@ -104,7 +106,7 @@ def _say_members(machine: InstalledMachine) -> None:
 
 def _say_how_to_add_members(machine: InstalledMachine) -> None:
     _say_members(machine)
-    layout, url = machine.layout, shlex.quote(machine.config.member.advertise_client_urls[0])
+    layout, url = machine.layout, shlex.quote(machine.current_url(machine.config.member.advertise_client_urls))
     option = " --k3s" if not layout.instance and unit_drop_in(layout).exists() else layout.option
     say(f"To add a new machine, run on it: dqlite-py service install{option} --server {url} --token TOKEN")
     say(f"`{layout.name} service token` prints TOKEN. Boot an old member only while it can reach this server.")

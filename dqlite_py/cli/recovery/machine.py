@@ -26,7 +26,8 @@ from dqlite_py.cli.recovery.holds import Holds
 from dqlite_py.cli.service_unit import find_unit_file, is_service_running, systemctl
 from dqlite_py.cluster.joiner import fetch_cluster_id
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
+from dqlite_py.config import Endpoint, ServerConfig
+from dqlite_py.config.data_directory import followed_address
 from dqlite_py.errors import StartRefused
 from dqlite_py.server.tls import join_tls_files
 from dqlite_py.system.escaping import printable
@@ -170,9 +171,15 @@ class InstalledMachine:
             raise StartRefused(reason=f"gave up after waiting {self._timeout_s:g} s (--timeout) for {condition}")
         time.sleep(POLL_INTERVAL_S)
 
+    def current_url(self, advertised: Sequence[str]) -> str:
+        """Return the first of this member's configured URLs, with the address to which it has moved since."""
+        own, endpoint = self.config.member, Endpoint.parse("", advertised[0])
+        moved_to = own.follows_address and endpoint.ip == own.installed_address and followed_address(own.data_dir)
+        return str(replace(endpoint, host=moved_to)) if moved_to else advertised[0]
+
     def rejoin_command(self, url: str = "") -> str:
         """Return the command that rejoins the server at ``url``, by default this one."""
-        url = url or self.config.member.advertise_client_urls[0]
+        url = url or self.current_url(self.config.member.advertise_client_urls)
         return f"dqlite-py service rejoin{self.layout.option} --server {shlex.quote(url)}"
 
 
