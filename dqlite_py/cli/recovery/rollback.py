@@ -15,6 +15,7 @@ from dqlite_py.backup import preflight, rewind, scratch, storage
 from dqlite_py.backup.encryption import load_identities
 from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup.snapshot_keys import read_keys
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.installer import k3s_bootstrap
 from dqlite_py.cli.installer.steps import say, warn
@@ -23,6 +24,7 @@ from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.server_command import ServerCommand
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
+from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX
 from dqlite_py.server.reset_command import format_utc
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
@@ -137,14 +139,14 @@ class Rollback:
         if k3s is None:
             return snapshot.path
         secret = k3s.next_secret()
-        with k3s_bootstrap.open_keyspace(snapshot, work) as keyspace:
-            keys = k3s_bootstrap.live_keys(keyspace, k3s_bootstrap.BOOTSTRAP_PREFIX)
+        keys = read_keys(snapshot, [K3S_BOOTSTRAP_PREFIX], work)
         if not secret or k3s_bootstrap.find_secret(keys, [secret]) == secret:
             return snapshot.path
         known = [self._machine.token.text, k3s.stored_secret()] if progress.was_k3s_running else []
         if old_secret := k3s_bootstrap.find_secret(keys, [self._arguments.k3s_token, *known]):
             say("The backup has another token of k3s. Its keys are encrypted again, so the current token stays valid.")
-            return k3s_bootstrap.copy_with_secret(snapshot, work, old_secret, secret)
+            k3s_bootstrap.copy_with_secret(snapshot, f"{work}/rotated.zip", keys, old_secret, secret)
+            return f"{work}/rotated.zip"
         problem = (
             f"k3s cannot read {self._source}, which is from before `k3s token rotate` or from another cluster; pass "
             "the token of that time with --k3s-token"
