@@ -41,8 +41,12 @@ def check_fit(facts: Facts, settings: Settings) -> K3sChoices:
             check_virtual_ip(address, settings.address, host.network, host.keepalived, members, is_taken=is_taken)
             _require_servable(address, k3s)
         except StartRefused as error:
-            inherited = "" if facts.request.virtual_ip else "the cluster was set up with "
-            raise StartRefused(reason=inherited + error.reason) from None
+            if facts.request.virtual_ip:
+                raise
+            raise StartRefused(
+                reason=f"the cluster was set up with {error.reason}. The first server, or one that has joined, can "
+                "change that with --virtual-ip ADDRESS or --virtual-ip none"
+            ) from None
     return choices
 
 
