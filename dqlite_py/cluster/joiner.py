@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py.cluster import enrollment, join_protocol
-from dqlite_py.cluster.ca_names import is_managed_bundle, is_witness_certificate
+from dqlite_py.cluster.ca_names import is_managed, is_managed_bundle, is_witness_certificate
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
@@ -376,12 +376,13 @@ def _matches_pin(bundle: bytes, token: ClusterToken) -> bool:
 def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -> None:
     """Raise StartRefused if this server's peer certificate is invalid for ``peer_urls``.
 
-    Automatically generated certificates always pass.
+    Automatically generated certificates always pass, and those of the installer's CA need not name the host.
     """
     if not side.has_key_pair:
         return
     for endpoint in _tls_endpoints(peer_urls):
-        reason = authority.certificate_problem_for_host(endpoint.host, TlsFiles(side.cert_file, side.key_file))
+        host = None if side.trusted_ca_file and is_managed(side.trusted_ca_file) else endpoint.host
+        reason = authority.certificate_problem_for_host(host, TlsFiles(side.cert_file, side.key_file))
         if reason:
             raise StartRefused(
                 reason=f"the peer certificate {side.cert_file} is not valid for {endpoint}: {reason}; "

@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from dqlite_py.config import Endpoint
+from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.config.data_directory import ADDRESS_FILE, followed_address
 from dqlite_py.config.settings import MemberConfig
-from dqlite_py.errors import StartRefused
+from dqlite_py.errors import StartRefused, classify_disk_error
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.seams import Disk, replace_file
 from dqlite_py.server.tls import ServerTls
@@ -24,7 +24,7 @@ from dqlite_py.system.network import TcpNetwork
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 2.0
-INTERFACE_FILE: Final = "address-interface"  # names the interface that last had the installed address
+INTERFACE_FILE: Final = "address-interface"  # the interface that last had the installed address, or that joined
 
 
 def next_address(network: Network, own: MemberConfig, current: str, home_interface: str) -> str:
@@ -49,6 +49,33 @@ def next_address(network: Network, own: MemberConfig, current: str, home_interfa
     return choose_address(network, installed=current, excluded=excluded)
 
 
+async def config_for_joining(config: ServerConfig, disk: Disk, tls: ServerTls) -> ServerConfig:
+    """Return the settings with which a server joins through ``--server``, at its machine's current address.
+
+    The installed address may belong to another member by now. Raises StartRefused if the machine
+    has no address, and DiskFailed.
+    """
+    own = config.member
+    if not (own.follows_address and config.join.server):
+        return config
+    try:
+        network = await asyncio.to_thread(read_network, config.join.server)
+    except OSError as error:
+        raise StartRefused(reason=f"--follow-address: cannot read this machine's addresses: {error}") from error
+    address = next_address(network, own, own.installed_address, "")
+    if address != own.installed_address and (interface := network.interface_with(address)):
+        tls.certify_address(address)
+        try:
+            _store(disk, own, INTERFACE_FILE, interface.name)
+        except OSError as error:
+            raise classify_disk_error(own.data_dir, error) from error
+    return replace(config, member=_relocated(own, address))
+
+
+def _store(disk: Disk, own: MemberConfig, name: str, line: str) -> None:
+    replace_file(disk, f"{own.data_dir}/{name}", os.fsencode(f"{line}\n"))
+
+
 class AddressFollower:
     """Keeps a member's URLs and certificates at its machine's address. It is inactive without ``--follow-address``."""
 
@@ -69,7 +96,7 @@ class AddressFollower:
     @property
     def client_urls(self) -> tuple[str, ...]:
         """The client URLs that the member advertises now."""
-        return self._relocated(self._own.advertise_client_urls)
+        return _relocated(self._own, self._address).advertise_client_urls
 
     async def start(self) -> None:
         """Check the address before the member connects. Without a network, the member keeps its last address."""
@@ -95,8 +122,7 @@ class AddressFollower:
             self._follow(await asyncio.to_thread(read_network))
             for name, text in ((ADDRESS_FILE, self._address), (INTERFACE_FILE, self._home_interface)):
                 if self._stored[name] != text:
-                    path = f"{self._own.data_dir}/{name}"
-                    await asyncio.to_thread(replace_file, self._disk, path, os.fsencode(f"{text}\n"))
+                    await asyncio.to_thread(_store, self._disk, self._own, name, text)
                     self._stored[name] = text
         except StartRefused as error:
             self._warn("waiting for an address", error.reason)
@@ -132,17 +158,23 @@ class AddressFollower:
 
     def _advertise(self) -> None:
         self._tls.certify_address("" if self._address == self._own.installed_address else self._address)
-        urls = self._relocated(self._own.advertise_peer_urls)
+        urls = _relocated(self._own, self._address).advertise_peer_urls
         hosts = [] if self._tls.verifies_peer_hosts else [*self._link_local_ips[:1], socket.gethostname()]
         endpoints = (replace(Endpoint.parse("", urls[0]), host=host) for host in hosts)
         self._publisher.move_to(urls, tuple(str(one) for one in endpoints if not one.is_loopback))
 
-    def _relocated(self, urls: tuple[str, ...]) -> tuple[str, ...]:
-        installed = self._own.installed_address
-        if self._address == installed:
-            return urls
+
+def _relocated(own: MemberConfig, address: str) -> MemberConfig:
+    """Return ``own`` with ``address`` instead of the installed address in its advertised URLs."""
+
+    def moved(urls: tuple[str, ...]) -> tuple[str, ...]:
         endpoints = (Endpoint.parse("", url) for url in urls)
-        return tuple(str(replace(one, host=self._address) if one.ip == installed else one) for one in endpoints)
+        return tuple(str(replace(one, host=address) if one.ip == own.installed_address else one) for one in endpoints)
+
+    if address == own.installed_address:
+        return own
+    peer_urls, client_urls = moved(own.advertise_peer_urls), moved(own.advertise_client_urls)
+    return replace(own, advertise_peer_urls=peer_urls, advertise_client_urls=client_urls)
 
 
 def _link_local_ips(network: Network, interface: str) -> list[str]:

@@ -24,6 +24,7 @@ from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
 from dqlite_py.seams import Disk
+from dqlite_py.server.address_follower import config_for_joining
 from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
@@ -228,7 +229,7 @@ async def _first_start(
         # The other servers of --initial-cluster need the CA before the cluster can be created.
         security.serve_enrollment(ClusterToken.parse(config.join.token))
     first = FirstStart(
-        config,
+        await config_for_joining(config, disk, security),
         datadir,
         peers=security.peer_tls,
         joining=security.join_files,

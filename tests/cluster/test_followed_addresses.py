@@ -182,3 +182,20 @@ def test_members_of_the_previous_release_accept_a_server_that_moves(hosts: list[
     install(*hosts)
     hosts[2].move("10.0.0.33")
     wait_until_listed(*hosts)
+
+
+@pytest.mark.long
+def test_machines_that_moved_before_their_first_start_join_at_their_new_addresses(hosts: list[Host]) -> None:
+    first, second, witness = hosts
+    witness.is_witness = True
+    install(first)
+    for host, address in ((second, "10.0.0.22"), (witness, "10.0.0.33")):
+        host.provision()
+        host.move(address)
+        host.joining = f"--server https://{second.installed}:2379"
+    first.move(second.installed)
+    wait_until_listed(first)
+    second.start()
+    second.machine.wait_for()
+    witness.start()
+    wait_until_listed(*hosts)

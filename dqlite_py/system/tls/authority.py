@@ -87,13 +87,14 @@ def _verifies(bundle: bytes, files: TlsFiles) -> bool:
     return not _handshake_error(files, client_side)
 
 
-def certificate_problem_for_host(host: str, files: TlsFiles) -> str:
+def certificate_problem_for_host(host: str | None, files: TlsFiles) -> str:
     """Return why clients of ``host`` would reject the server certificate in ``files``, or "".
 
-    This checks the names, validity period and key usage, but not the issuer. Raises StartRefused
-    naming an unusable file.
+    This checks the names, validity period and key usage, but not the issuer. Without ``host``, any
+    name passes. Raises StartRefused naming an unusable file.
     """
     client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_side.check_hostname = host is not None
     client_side.hostname_checks_common_name = False
     client_side.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
     certificate = read_ca_key_and_cert_pem(files)[2]
