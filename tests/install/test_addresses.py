@@ -1,0 +1,54 @@
+"""Installed services on machines without IPv6, which all get new addresses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from harness.processes import eventually
+from tests.docs.pages import DOCS, FENCE
+from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.services import TOKEN
+from tests.kit.requirements import requires
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+TIMEOUT_S = 180
+
+
+def renumber(machines: list[SystemdMachine], subnet: str) -> None:
+    for machine in machines:
+        machine.configure_network("ip address flush dev eth0")
+    for number, machine in enumerate(machines, 1):
+        machine.configure_network(f"ip address add {subnet}.{number}/24 dev eth0")
+
+
+def wait_until_listed(machine: SystemdMachine, subnet: str) -> None:
+    def is_listed() -> bool:
+        output = machine.run(f"dqlite-py member list --endpoints https://{subnet}.1:2379").stdout
+        return all(f"{subnet}.{number}:{port}" in output for number in (1, 2, 3) for port in (2379, 2380))
+
+    eventually(is_listed, f"all members are in {subnet}", TIMEOUT_S)
+
+
+def test_the_documented_command_repairs_one_move_and_host_names_repair_the_next(tmp_path: Path) -> None:
+    requires(*SYSTEMD_MACHINES)
+    ((_, command),) = FENCE.findall((DOCS / "addresses.md").read_text())
+    with booted(3, tmp_path) as machines:
+        first = machines[0]
+        for machine in machines:
+            machine.link_program()
+            role = "--cluster-init" if machine is first else "--server https://10.0.0.1:2379"
+            machine.check_output(f"/opt/dqlite-py/bin/dqlite-py service install {role} {TOKEN}")
+        renumber(machines, "10.0.9")
+        printed = command.strip().replace("10.0.9.2", "ADDRESS").replace("10.0.9.3", "ADDRESS")
+        eventually(lambda: printed in first.run("dqlite-py status 2>&1").stdout, printed, TIMEOUT_S)
+        first.check_output(command)
+        wait_until_listed(first, "10.0.9")
+
+        for machine in machines:
+            machine.check_output("for n in 1 2 3; do echo 10.0.8.$n n$n; done >>/etc/hosts")
+        renumber(machines, "10.0.8")
+        first.reboot()  # with an outdated --initial-cluster
+        wait_until_listed(first, "10.0.8")
