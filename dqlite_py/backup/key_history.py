@@ -7,10 +7,12 @@ from collections.abc import Iterator, MutableSequence
 from contextlib import closing, contextmanager
 from typing import cast
 
+import apsw
+
 from dqlite_py.backup import rewind, scratch, storage
 from dqlite_py.backup.inventory import ListedSnapshot
 from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.snapshot_file import SnapshotOrigin, ignore_progress, open_immutable
+from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused, ignore_progress, open_immutable
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.backup.timeline_reader import TimelineReader
 from dqlite_py.kv import store
@@ -76,8 +78,11 @@ def replay_history(
 
 @contextmanager
 def _open_view(path: str) -> Iterator[RevisionView]:
-    with open_immutable(path) as connection:
-        session = cast("SqlConnection", connection)
-        revision = store.current_revision(session)
-        compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
-        yield RevisionView(session, store.UNBOUNDED_ID, revision, compact_revision)
+    try:
+        with open_immutable(path) as connection:
+            session = cast("SqlConnection", connection)
+            revision = store.current_revision(session)
+            compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
+            yield RevisionView(session, store.UNBOUNDED_ID, revision, compact_revision)
+    except apsw.Error as error:
+        raise SnapshotRefused(reason=f"cannot read the keys in the backup: {error}. Use another source") from error

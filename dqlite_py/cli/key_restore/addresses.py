@@ -70,7 +70,10 @@ class _Pool:
 
 
 class AddressAllocator:
-    """Gives Services their old addresses, or free ones if those are taken. Its methods raise DecodeError."""
+    """Gives Services their old addresses, or free ones if those are taken.
+
+    Its methods raise DecodeError or ValueError for a damaged object.
+    """
 
     def __init__(self, cluster: ObservedKeys, wanted: Iterable[Address]) -> None:
         """``wanted`` has the addresses of all Services to restore, which are not used as substitutes."""

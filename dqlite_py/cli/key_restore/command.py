@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,6 @@ from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.sources import Source, SourceFinder
 from dqlite_py.cli.key_restore.steps import Action, Step
-from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.service_backups import find_backups
 from dqlite_py.errors import DqliteError
 from dqlite_py.kubernetes import prefix_of
@@ -43,8 +42,7 @@ def restore_keys(
     Raises SnapshotRefused, CallRefused or RestoreRefused, also if only some keys were refused.
     """
     selection, tokens = Selection.from_options(options), _k3s_tokens(options.token_files)
-    with ExitStack() as servers, ExitStack() as files:
-        connection = ClusterConnection([servers.enter_context(ServerConnection(target)) for target in targets])
+    with closing(ClusterConnection(targets)) as connection, ExitStack() as files:
         cluster_id = connection.call(rpc_pb2.StatusRequest()).header.cluster_id
         cluster = Keyspace(connection.call, "the cluster's history")
         cluster.status()  # an old server or a missing role is reported before any backup is read

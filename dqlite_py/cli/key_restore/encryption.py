@@ -6,7 +6,6 @@ therefore has the keys for its own Secrets. Plaintext and keys stay in this proc
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 from base64 import b64decode
@@ -16,18 +15,16 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.padding import PKCS7
 
 from dqlite_py.cli.installer.k3s import bootstrap_key
+from dqlite_py.cli.installer.k3s_bootstrap import decrypt_bootstrap
 from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.kubernetes import StoredObject, encryption_header, parse_object, prefix_of
 from dqlite_py.pb.kv_pb2 import KeyValue
 
 _AES_CBC: Final = b"k8s:enc:aescbc:v1:"
 _BLOCK_BYTES: Final = 16
-_NONCE_BYTES: Final = 12
-_TOKEN_ROUNDS: Final = 4096
 
 
 class Keyring:
@@ -72,9 +69,7 @@ class Keyring:
 
 
 def _read_keys(bootstrap: bytes, token: str) -> dict[bytes, bytes]:
-    salt, _, encoded = bootstrap.partition(b":")
-    sealed, key = b64decode(encoded), hashlib.pbkdf2_hmac("sha1", token.encode(), salt, _TOKEN_ROUNDS, 32)
-    files = json.loads(AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], None))
+    files = json.loads(decrypt_bootstrap(token, bootstrap))
     if "EncryptionConfig" not in files:
         return {}
     return {

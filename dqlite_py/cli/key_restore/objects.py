@@ -82,6 +82,11 @@ class ObjectPlanner:
         self._selected, self._finished = {one.key: one for one in selected if one.key not in finished}, finished
         self._cluster.prefetch(self._selected)
         roots = [self._plan(one) for one in self._selected.values()]
+        last_wave = max((one.wave for one in roots), default=0)
+        owners = {needed.key for one in self._objects.values() for needed in one.needs}
+        for one in roots:
+            if one.content is None and one.key not in owners:  # any object may be its owner
+                one.wave = last_wave
         ordered = sorted(_in_dependency_order(sorted(roots, key=_rank)), key=lambda one: one.wave)
         for one in ordered:
             if one.is_written and one.content and one.key.qualified_kind == "services":
@@ -104,7 +109,7 @@ class ObjectPlanner:
             self._prepare(one)
         except _NotWritten as decision:
             step.cancel(*decision.args)
-        except DecodeError:
+        except (DecodeError, ValueError):  # such as an invalid IP address
             step.cancel(Action.REFUSE, "it or an object that it depends on is damaged, or has an unknown format")
         self._depth -= 1
         return one

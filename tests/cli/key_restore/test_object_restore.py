@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
+import random
 from base64 import b64encode
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from dqlite_py import kubernetes
 from dqlite_py.cli.installer.k3s import bootstrap_key
+from dqlite_py.cli.installer.k3s_bootstrap import encrypt_bootstrap
 from dqlite_py.cli.key_restore.addresses import addresses_of
 from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace
@@ -195,6 +195,34 @@ def test_a_resource_that_its_definition_cannot_read_is_refused_with_its_dependen
     assert sorted(report.listed("refused")) == ["configmaps/shop/a", "tills.example.test/shop/one"]
 
 
+def test_a_changed_schema_is_reported_and_the_definition_is_not_replaced(cluster):
+    add_till(cluster)
+    cluster.delete(TILL)
+    define_tills(cluster, schema={"required": ["size"]})
+    assert "schema" in cluster.restore("--prefix=/registry/", "--replace").note("tills.example.test/shop/one")
+    assert cluster.commits == [[TILL]]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_damaged_objects_never_crash_a_restore(cluster, seed):
+    rng = random.Random(seed)
+    add_web(cluster)
+    add_till(cluster)
+    add(cluster, "ServiceCIDR", "kubernetes", spec={"cidrs": ["10.43.0.0/16"]})
+    set_bitmap(cluster, NODE_PORTS_KEY, "30000-30009")
+    add_service(cluster, "shop/a", "10.43.0.1", 30000)
+    add(cluster, "PersistentVolumeClaim", "shop/data", spec={"volume_name": "disk"})
+    intact = cluster.state()
+    for damaged, value in intact.items():
+        at = rng.randrange(len(value))
+        for pair in (intact | {damaged: value[:at] + rng.randbytes(1) + value[at + 1 :]}).items():
+            cluster.put(*pair)
+        delete_shop(cluster)
+        report = cluster.restore("-n", "shop")
+        assert report.code == bool(report.listed("refused"))
+        assert all(read(cluster, key) for key in cluster.state() if b"/shop/" in key)
+
+
 def test_a_prefix_restores_no_unreadable_object_and_no_internal_state(cluster):
     keys = [b"/registry/pods/shop/junk", b"/registry/pods/a/b/c", b"/bootstrap/1", b"compact_rev_key", NODE_PORTS_KEY]
     for key in keys:
@@ -241,6 +269,15 @@ def test_services_reserve_their_addresses_or_get_free_ones(cluster, network, len
         assert read(cluster, key_of("ipaddresses", f"{network}6").encode()).read(pb.IpAddress).spec.parent.name == "b"
 
 
+def test_a_replaced_service_keeps_its_current_cluster_ip(cluster):
+    set_bitmap(cluster, NODE_PORTS_KEY, "30000-30001", b"\2")
+    cluster.delete(add_service(cluster, "shop/a", "10.43.0.1", 30000), add_service(cluster, "shop/b", "None", 0))
+    service = add_service(cluster, "shop/a", "10.43.0.2", 30001)
+    add_service(cluster, "shop/b", "10.43.0.3", 0)
+    assert cluster.restore("-n", "shop", "--replace").listed("refused") == ["services/shop/b"]
+    assert addresses_of(read(cluster, service)) == ["10.43.0.2", 30000]
+
+
 def test_a_service_is_refused_if_no_port_is_free(cluster):
     set_bitmap(cluster, NODE_PORTS_KEY, "30000-30001", b"\3")
     cluster.delete(add_service(cluster, "shop/a", "None", 30000))
@@ -277,9 +314,8 @@ def set_encryption_key(cluster, name, token="token"):
     keys = [{"name": name, "secret": b64encode(os.urandom(32)).decode()}]
     config = json.dumps({"resources": [{"providers": [{"aescbc": {"keys": keys}}, {"identity": {}}]}]})
     files = json.dumps({"EncryptionConfig": {"Content": b64encode(config.encode()).decode()}}).encode()
-    cipher, nonce = AESGCM(hashlib.pbkdf2_hmac("sha1", token.encode(), b"salt", 4096, 32)), os.urandom(12)
     cluster.delete(bootstrap_key("token").encode())
-    cluster.put(bootstrap_key(token).encode(), b"salt:" + b64encode(nonce + cipher.encrypt(nonce, files, None)))
+    cluster.put(bootstrap_key(token).encode(), encrypt_bootstrap(token, files))
     header = f"k8s:enc:aescbc:v1:{name}:".encode()
     add(cluster, "Secret", "kube-system/serving", header=header)
     return header
@@ -290,11 +326,13 @@ def token_option(cluster, token):
     return f"--k3s-token-file={cluster.directory / token}"
 
 
-def test_a_secret_under_the_current_key_needs_no_token(cluster):
-    add(cluster, "Secret", "shop/password", header=set_encryption_key(cluster, "aescbckey"))
+def test_a_secret_under_the_current_key_needs_no_token_and_returns_after_any_owner(cluster):
+    secret = add(
+        cluster, "Secret", "shop/password", owner=add_web(cluster)[-1], header=set_encryption_key(cluster, "k")
+    )
     before = delete_shop(cluster)
     assert cluster.restore("-n", "shop").code == 0
-    assert cluster.state() == before
+    assert (cluster.state(), cluster.commits[-1][-1]) == (before, secret)
 
 
 @pytest.mark.parametrize(
