@@ -15,13 +15,14 @@ _PAGE_SCANNED_ROWS: Final = 20_000
 _PAGE_BYTES: Final = 1 << 20
 _ROW_OVERHEAD_BYTES: Final = 200  # limits the number of small rows in a page
 
-# Both queries filter on the index, and read only the matching rows from the table.
-_COLUMNS = "row.key, row.id, row.create_revision, row.version, row.lease, "
-_FILTER = " AND id<? AND (key>?1 OR id>=?) AND instr(key, ?)"
-_ALL_VERSIONS = "SELECT {columns} FROM revisions AS row INDEXED BY revisions_key WHERE {filter} ORDER BY key, id"
-_LIVE_VERSIONS = """SELECT {columns} FROM (SELECT MAX(id) AS id FROM revisions INDEXED BY revisions_key
-    WHERE {filter} GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT -1) AS live
-    CROSS JOIN revisions AS row ON row.id=live.id"""
+# The inner queries read only the index, so the table is read only for the rows that are returned.
+_ROWS = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, row.value
+    FROM (SELECT {id} AS found FROM revisions INDEXED BY revisions_key
+        WHERE {{interval}} AND id<? AND (key>?1 OR id>=?) AND instr(key, ?) {rest})
+    CROSS JOIN revisions AS row ON row.id=found"""
+_ALL_VERSIONS = _ROWS.format(id="id", rest="ORDER BY key, id LIMIT -1")
+_LIVE_VERSIONS = _ROWS.format(id="MAX(id)", rest="GROUP BY key HAVING found&1=0 ORDER BY key LIMIT -1")
+_NEWEST_VERSION = _ROWS.format(id="MAX(id)", rest="GROUP BY key HAVING found&1=0 ORDER BY found DESC LIMIT 1")
 
 
 def read_history(request: pb.ReadHistoryRequest, view: RevisionView) -> pb.ReadHistoryResponse:
@@ -34,9 +35,9 @@ def read_history(request: pb.ReadHistoryRequest, view: RevisionView) -> pb.ReadH
     range_end = request.range_end or start + b"\0"
     page.next_key = store.key_after_skipping_rows(view.session, start, range_end, _PAGE_SCANNED_ROWS) or b""
     interval, bounds = store.range_condition(start, page.next_key or range_end)
-    query = _ALL_VERSIONS if request.all_versions else _LIVE_VERSIONS
+    query = _NEWEST_VERSION if request.newest_only else _ALL_VERSIONS if request.all_versions else _LIVE_VERSIONS
     rows = view.session.execute(
-        query.format(columns=_COLUMNS + ("NULL" if request.keys_only else "row.value"), filter=interval + _FILTER),
+        query.format(interval=interval),
         (*bounds, store.first_row_id_after_revision(revision), request.position, request.substring),
     )
     size_bytes = 0

@@ -28,7 +28,7 @@ class ReadHistoryRequest(_message.Message):
     SUBSTRING_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     ALL_VERSIONS_FIELD_NUMBER: _builtins.int
-    KEYS_ONLY_FIELD_NUMBER: _builtins.int
+    NEWEST_ONLY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
@@ -39,7 +39,8 @@ class ReadHistoryRequest(_message.Message):
     """0 is the current revision. A compacted or future revision has no versions."""
     all_versions: _builtins.bool
     """Return all versions up to the revision, instead of the keys that existed then."""
-    keys_only: _builtins.bool
+    newest_only: _builtins.bool
+    """Of the existing keys in each page, return only the one that was written last. Overrides `all_versions`."""
     position: _builtins.int
     """The value of `next_position` in the previous page."""
     def __init__(
@@ -50,12 +51,12 @@ class ReadHistoryRequest(_message.Message):
         substring: _builtins.bytes = ...,
         revision: _builtins.int = ...,
         all_versions: _builtins.bool = ...,
-        keys_only: _builtins.bool = ...,
+        newest_only: _builtins.bool = ...,
         position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_versions", b"all_versions", "key", b"key", "keys_only", b"keys_only", "position", b"position", "range_end", b"range_end", "revision", b"revision", "substring", b"substring"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_versions", b"all_versions", "key", b"key", "newest_only", b"newest_only", "position", b"position", "range_end", b"range_end", "revision", b"revision", "substring", b"substring"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,8 +110,7 @@ class Reencrypter:
 
     def _find_newest(self, kind: str) -> KeyValue | None:
         """Return the object of a kind that was written last, which shows the current storage format."""
-        keyspace = self._cluster.keyspace
-        return max(keyspace.scan(prefix_of(kind)), key=lambda one: one.mod_revision, default=None)
+        return self._cluster.keyspace.newest(prefix_of(kind))
 
     def _has_unchanged_value(self, kind: str, header: bytes) -> bool:
         """Return whether the cluster still has one of the source's values with this header.

@@ -41,17 +41,17 @@ class Keyspace:
         request = ReadHistoryRequest(key=min(wanted), range_end=max(wanted) + b"\0")
         return {one.key: one for one in self._versions(request) if one.key in wanted}
 
-    def scan(
-        self, prefix: bytes, substring: bytes = b"", *, all_versions: bool = False, keys_only: bool = False
-    ) -> Iterator[KeyValue]:
+    def scan(self, prefix: bytes, substring: bytes = b"", *, all_versions: bool = False) -> Iterator[KeyValue]:
         """Yield the keys that start with ``prefix`` and contain ``substring``, by key and revision."""
-        stem = prefix.rstrip(b"\xff")
-        end = stem[:-1] + bytes((stem[-1] + 1,)) if stem else OPEN_RANGE_END
+        end = _prefix_end(prefix)
         return self._versions(
-            ReadHistoryRequest(
-                key=prefix, range_end=end, substring=substring, all_versions=all_versions, keys_only=keys_only
-            )
+            ReadHistoryRequest(key=prefix, range_end=end, substring=substring, all_versions=all_versions)
         )
+
+    def newest(self, prefix: bytes) -> KeyValue | None:
+        """Return the existing key with this prefix that was written last, if there is any."""
+        candidates = self._versions(ReadHistoryRequest(key=prefix, range_end=_prefix_end(prefix), newest_only=True))
+        return max(candidates, key=lambda one: one.mod_revision, default=None)
 
     def _versions(self, request: ReadHistoryRequest) -> Iterator[KeyValue]:
         request.revision = self.revision
@@ -74,3 +74,8 @@ class Keyspace:
                 "find another source"
             )
         return page
+
+
+def _prefix_end(prefix: bytes) -> bytes:
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else OPEN_RANGE_END

@@ -185,7 +185,7 @@ class ObjectPlanner:
     @cached_property
     def _bootstrap_keys(self) -> list[bytes]:
         keyspace = self._cluster.keyring.keyspace
-        keys = [one.key for one in keyspace.scan(kubernetes.K3S_BOOTSTRAP_PREFIX, keys_only=True)]
+        keys = [one.key for one in keyspace.scan(kubernetes.K3S_BOOTSTRAP_PREFIX)]
         self._cluster.prefetch(keys)
         return keys
 

@@ -104,6 +104,7 @@ def test_pages_of_any_size_give_the_whole_history(cluster, monkeypatch, seed):
         assert found == [pair for pair in states[revision].items() if pair[0] in wanted]
         found = [(one.key, one.mod_revision) for one in keyspace.scan(prefix, part, all_versions=True)]
         assert found == sorted(pair for pair in changes if pair[0] in wanted and pair[1] <= revision)
+        assert keyspace.newest(prefix) == max(keyspace.scan(prefix), key=lambda one: one.mod_revision, default=None)
 
 
 @pytest.mark.parametrize(
