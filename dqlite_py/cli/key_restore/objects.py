@@ -175,8 +175,8 @@ class ObjectPlanner:
         if value is None:
             raise _NotWritten(
                 Action.REFUSE,
-                "the API server may be unable to decrypt it. To re-encrypt it, run the command as root on a k3s "
-                "server, and pass any earlier token with --k3s-token-file",
+                "the API server may be unable to decrypt it. If k3s encrypted it with aescbc, run the command as "
+                "root on a k3s server, and pass any earlier token with --k3s-token-file",
             )
         if kubernetes.encryption_header(value) != kubernetes.encryption_header(one.old.value):
             one.step.notes.append("converted to the cluster's current encryption")

@@ -79,15 +79,16 @@ class SourceFinder:
         places = f"the cluster's history or its backups in {backup.path}" if is_default else backup.path
         raise RestoreRefused(
             reason=f"found no state from before a deletion of {self.selection} in {places}. Check the name, or "
-            "select a state with a snapshot file, --until or --revision"
+            "select a state with a snapshot file, --until, --revision or --timeline"
         )
 
     def _from_file(self, backup: RestoreSource, target: RecoveryTarget) -> Source:
         source = self._open(replace(backup, target=replace(target, revision=None)))
         if target.revision:
             source = source._replace(keyspace=source.keyspace.at(target.revision))
-        elif not self._has_selection(source.keyspace):
-            source = self._before_deletion(source) or source
+        elif earlier := self._before_deletion(source):
+            has_selection = self._has_selection(source.keyspace)
+            source = source._replace(earlier_revision=earlier.keyspace.revision) if has_selection else earlier
         return self._require_selection(source)
 
     def _open(self, backup: RestoreSource) -> Source:

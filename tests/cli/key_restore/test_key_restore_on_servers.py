@@ -10,20 +10,24 @@ from functools import partial
 from itertools import count
 from threading import Event
 
+import pyrage
 import pytest
 from grpc import StatusCode
 
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
+from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server, runs_as
+from harness.ports import free_ports
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Options
-from harness.recovery import snapshot
+from harness.recovery import run_snapshot, snapshot
 from tests.backup.archives import moment_between_writes, wait_recoverable
 from tests.cli.key_restore.memory_cluster import run_restore
 from tests.kit.clients.users import UserClient, enable_auth_with_users
+from tests.kit.requirements import Requirement
 
 pytestmark = pytest.mark.process
 
@@ -85,13 +89,33 @@ def test_the_default_backup_is_the_newest_intact_snapshot_from_before_the_deleti
             snapshot("save", f"--name={name}", *words)
         with next(tmp_path.glob("damaged*.zip")).open("r+b") as damaged:
             damaged.truncate(100)
-        client.delete(b"a/", b"a0")
+        deletion = client.delete(b"a/", b"a0").header.revision
         client.put(KEYS[0], b"recreated")
+        snapshot("save", tmp_path / "history", words[0])
+        assert f"--revision {deletion - 1}" in run_restore(capsys, "history", "--prefix=a/", *words).errors
         forget_history(client)
         snapshot("save", "--name=later", *words)
         report = run_restore(capsys, "--prefix=a/", *words)
         assert values(client) == {KEYS[0]: b"recreated", KEYS[1]: b"wanted"}, report
         assert "damaged-" in report.errors
+
+
+@pytest.mark.long
+@pytest.mark.requires(Requirement("s3-server", why_no_bucket))
+def test_keys_return_from_an_encrypted_snapshot_in_a_bucket(tmp_path, monkeypatch):
+    identity = pyrage.x25519.Identity.generate()
+    (tmp_path / "identity").write_text(str(identity))
+    with BucketServer(tmp_path, free_ports()) as bucket, Cluster(Dqlite(), 1) as servers:
+        for name, value in bucket.environment().items():
+            monkeypatch.setenv(name, value)
+        client, words = servers.start().members[0].client, (endpoints(servers.members), f"--dir=s3://{BUCKET}/edge")
+        client.put(b"a/1", b"saved")
+        snapshot("save", f"--recipient={identity.to_public()}", *words)
+        client.delete(b"a/1")
+        forget_history(client)
+        assert "--identity" in run_snapshot("restore", "--prefix=a/", *words).stderr.splitlines()[-1]
+        snapshot("restore", "--prefix=a/", f"--identity={tmp_path / 'identity'}", *words)
+        assert values(client) == {b"a/1": b"saved"}
 
 
 def test_only_root_may_restore_and_the_audit_log_has_no_value(capsys):
