@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.cli.installer.facts import Cluster, Command, Contact
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, bootstrap_key, derived_secret
-from dqlite_py.cli.installer.shared_settings import drift
+from dqlite_py.cli.installer.shared_settings import K3sState, drift
 from dqlite_py.errors import StartRefused
 from tests.install.situations import (
     CONFIG,
@@ -26,6 +26,8 @@ from tests.install.situations import (
 )
 
 DERIVED = derived_secret(TOKEN)
+FOLLOWING = Flags(("--follow-address",))
+LISTED = "--initial-cluster=n1=https://10.0.0.1:2380,n2=https://10.0.0.2:2380"
 # For each setting, groups of equivalent values. The first group is k3s's default.
 SHARED = {
     "cluster-cidr": [["10.42.0.0/16"], ["10.200.0.0/16,fd00:1::/56", "10.200.0.0/16\nFD00:0001::/56"]],
@@ -152,6 +154,40 @@ def test_an_upgrade_keeps_the_address_and_does_not_restart_k3s(command: Command,
     assert "run systemctl restart k3s.service" not in decision.steps
 
 
+@pytest.mark.parametrize(("command", "words"), [(Command.UPGRADE, ""), (Command.SET, "--snapshot-retention=9")])
+def test_an_upgrade_keeps_the_address_of_a_tunnel_that_is_down(command: Command, words: str) -> None:
+    situation = Situation(words, command, "plain", "100.64.0.2", member("--cluster-init"))
+    assert situation.decide().choices.settings.address == "100.64.0.2"
+
+
+def test_an_upgrade_does_not_open_a_listed_peer_port_on_other_addresses() -> None:
+    flags = Situation("", Command.UPGRADE, "uplink", "10.0.0.2", member(LISTED)).decide().choices.settings.flags
+    assert not flags.only("follow-address|listen-peer-urls")
+
+
+def test_a_list_of_peers_does_not_take_the_client_address_out_of_the_certificate() -> None:
+    service = member(f"{LISTED} --tls-san=10.0.0.2 --advertise-client-urls=https://198.51.100.7:2379")
+    assert Situation("", Command.UPGRADE, "uplink", "", service).decide().choices.settings.address == "198.51.100.7"
+
+
+def test_a_member_without_tls_never_follows_its_machine_onto_another_interface() -> None:
+    def upgraded(network: str, unit_flags: Flags) -> Flags:
+        service = member("--server=http://10.0.0.1:2379", unit_flags=unit_flags)
+        flags = Situation("", Command.UPGRADE, network, "10.0.0.2", service).decide().choices.settings.flags
+        return flags.only("follow-address|address-interface")
+
+    confined = FOLLOWING.plus(["--address-interface=eth0"])
+    assert upgraded("uplink", Flags()) == upgraded("down", confined) == confined
+    assert not upgraded("down", Flags())
+
+
+@pytest.mark.parametrize(("variable", "is_moved"), [("", True), ("old", True), ("rotated", False)])
+def test_an_upgrade_does_not_replace_a_rotated_token_by_the_one_in_the_drop_in(variable: str, is_moved: bool) -> None:
+    k3s = k3s_with(saved_token=variable).with_drop_in({"token": "old", "datastore-endpoint": "https://10.0.0.2:2379"})
+    steps = Situation("", Command.UPGRADE, "plain", "10.0.0.2", member(JOIN, has_k3s=True), k3s).decide().steps
+    assert any("K3S_TOKEN" in step for step in steps) == is_moved
+
+
 def test_a_member_follows_the_interface_that_flannel_uses() -> None:
     situation = Situation("--k3s --cluster-init", network="uplink", k3s=k3s_with({"flannel-iface": "eth0"}))
     settings = situation.decide().choices.settings
@@ -165,6 +201,7 @@ def test_a_member_follows_the_interface_that_flannel_uses() -> None:
         "--listen-peer-urls=https://10.0.0.2:2380",
         "--cert-file=/etc/own.crt",
         "--initial-cluster=n2=https://n2.site.test:2380",
+        "--initial-cluster=n2=https://10.0.0.2:2380",
     ],
 )
 def test_a_member_does_not_follow_an_address_that_the_operator_has_fixed(word: str) -> None:
@@ -172,10 +209,9 @@ def test_a_member_does_not_follow_an_address_that_the_operator_has_fixed(word: s
 
 
 def test_the_list_that_repairs_moved_members_is_accepted_and_may_become_stale() -> None:
-    listed = "--initial-cluster=n1=https://10.0.0.1:2380,n2=https://10.0.0.2:2380"
-    service = member("--cluster-init", peer_urls=("https://10.0.9.1:2380",))
-    repair = Situation(listed, Command.SET, "ambiguous", "10.0.9.2", service, cluster=Cluster(Contact.UNREACHABLE))
-    later = member(listed.replace("0.0.2", "0.0.22"), unit_flags=Flags(("--follow-address",)))
+    service = member("--cluster-init", peer_urls=("https://10.0.9.1:2380",), unit_flags=FOLLOWING)
+    repair = Situation(LISTED, Command.SET, "ambiguous", "10.0.9.2", service, cluster=Cluster(Contact.UNREACHABLE))
+    later = member(LISTED.replace("0.0.2", "0.0.22"), unit_flags=FOLLOWING)
     for situation in (repair, Situation("", Command.UPGRADE, "plain", "10.0.0.2", later)):
         flags = situation.decide().choices.settings.flags
         assert {"--follow-address", "--initial-advertise-peer-urls=https://10.0.0.2:2380"} <= {*flags}
@@ -194,6 +230,37 @@ def test_only_a_join_without_k3s_waits_for_an_unreachable_cluster() -> None:
     assert not Situation(JOIN, cluster=Cluster(Contact.UNREACHABLE)).decide().is_join
     with pytest.raises(StartRefused, match="cannot reach"):
         Situation(f"--k3s {JOIN}", cluster=Cluster(Contact.UNREACHABLE)).decide()
+
+
+@pytest.mark.parametrize(("words", "has_k3s"), [("", False), ("", True), (f"--k3s {JOIN}", True)])
+def test_a_failed_start_does_not_uninstall_a_service_that_has_lost_its_data(words: str, has_k3s: bool) -> None:
+    """k3s keeps working through the proxy, and ``service rejoin`` needs the unit."""
+    service = member(JOIN, cluster_id=0, unit_flags=FOLLOWING, has_unit=True, has_k3s=has_k3s)
+    situation = Situation(words, service=service, cluster=running_cluster(DERIVED, {}))
+    assert not situation.decide().is_join
+    for unfinished in (replace(service, is_joining=True), replace(service, has_unit=False)):
+        assert replace(situation, service=unfinished).decide().is_join
+
+
+def test_servers_that_found_a_cluster_together_agree_on_the_first_record() -> None:
+    cluster = Cluster(k3s=K3sState(record={"secrets-encryption": "true"}))  # no k3s has started yet
+    situation = Situation(f"--k3s {LISTED} --token={TOKEN}", cluster=cluster)
+    assert situation.decide().k3s.inherited == situation.decide().k3s.record == cluster.k3s.record
+    with pytest.raises(StartRefused, match="secrets-encryption"):
+        replace(situation, k3s=k3s_with({"secrets-encryption": "false"})).decide()
+
+
+def test_a_server_on_a_new_subnet_inherits_the_replaced_virtual_ip() -> None:
+    k3s = k3s_with(stored_token=DERIVED).with_drop_in({"tls-san": "10.0.9.100"})
+    situation = Situation("--k3s", service=member(JOIN, has_k3s=True), k3s=k3s)
+    assert situation.decide().steps  # the checks first run before the cluster is read
+    situation.cluster = running_cluster(DERIVED, {"virtual-ip": "10.0.0.100"})
+    assert situation.decide().choices.settings.flags.value("exclude-addresses") == "10.0.0.100"
+
+
+def test_a_new_cluster_does_not_take_the_virtual_ip_of_one_that_the_machine_has_left() -> None:
+    situation = Situation("--k3s --cluster-init", k3s=k3s_with().with_drop_in({"tls-san": "10.0.0.100"}))
+    assert situation.decide().k3s.record == {}
 
 
 def test_a_joining_server_does_not_define_the_settings_of_an_older_cluster() -> None:

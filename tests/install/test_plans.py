@@ -6,23 +6,30 @@ import json
 import socket
 from collections.abc import Iterable
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import installed, leaving, operations, removal, restore
+from dqlite_py.cli.installer import inspection, installed, k3s_setup, leaving, operations, removal, restore
 from dqlite_py.cli.installer.arguments import parse_install
+from dqlite_py.cli.installer.checks import check
+from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, K3s
 from dqlite_py.cli.installer.k3s_migration import Migration, move_data, running_etcd_urls, undo_steps
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.membership import former_cluster_file
+from dqlite_py.cli.installer.plan import plan
 from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.steps import Step
+from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT
 from dqlite_py.errors import StartRefused
+from dqlite_py.journal import token_file
 from dqlite_py.transfer import etcd_file
+from tests.install.situations import NETWORKS, TOKEN
 
 FOUNDER = ("--cluster-init", "--address=127.0.0.1")
 PROGRAM = Program(Path("/usr/lib/dqlite-py"))
@@ -129,6 +136,78 @@ def test_a_service_with_auto_restore_keeps_its_key_and_revision_bump(settings: S
     assert words <= {*planned.command_line}
     (layout.data / "identity.json").write_text("{}")
     assert words <= {*installed.installed_settings(layout).command_line}
+
+
+def read_facts(layout: Layout, command: Command, *words: str, network: str = "plain") -> Facts:
+    facts = inspection.read_machine(command, parse_install(words, {}), PROGRAM, layout)
+    return replace(facts, host=Host(NETWORKS[network]))
+
+
+def make_member(layout: Layout, *words: str) -> None:
+    layout.flags_file.write_text(Flags(words).as_text())
+    layout.record_file.write_text("{}")
+    layout.token_file.write_text(TOKEN)
+    (layout.data / "token").write_bytes(token_file.encode(TOKEN))
+    (layout.data / "identity.json").write_text('{"cluster_id": "7"}')
+
+
+@pytest.mark.parametrize("content", [b"\xff\0", b"\n", b"{}", b'{"cluster_id": 7, "other_members": 7}'])
+@pytest.mark.parametrize("name", ["data/identity.json", "data/token", ".data.cluster.json", "../etc/token"])
+def test_a_member_with_a_damaged_file_passes_the_checks_as_a_member(
+    name: str, content: bytes, settings: Settings
+) -> None:
+    make_member(settings.layout, *FOUNDER)
+    (settings.layout.state / name).write_bytes(content)
+    facts = read_facts(settings.layout, Command.INSTALL, f"--token={TOKEN}")
+    assert facts.service.has_data
+    assert check(facts).settings.saved == settings.saved
+
+
+@pytest.mark.parametrize("network", ["uplink", "ambiguous"])
+def test_an_older_service_without_a_unit_keeps_its_address(network: str, settings: Settings) -> None:
+    """The package was removed, or the machine has no systemd."""
+    make_member(settings.layout, "--cluster-init")
+    (settings.layout.data / "peer-urls.json").write_text('{"peer_urls": ["https://10.0.0.2:2380"]}')
+    assert check(read_facts(settings.layout, Command.UPGRADE, network=network)).settings.address == "10.0.0.2"
+
+
+def test_a_member_without_a_unit_keeps_following_beside_a_stale_list(settings: Settings) -> None:
+    layout = settings.layout
+    make_member(layout, "--cluster-init", "--name=n2")
+    facts = read_facts(layout, Command.UPGRADE)
+    (step,) = (one for one in plan(facts, check(facts)).activation if one.description == f"write {layout.record_file}")
+    step.apply()
+    layout.flags_file.write_text("--name=n2\n--initial-cluster=n2=https://10.0.9.2:2380\n")
+    assert check(read_facts(layout, Command.UPGRADE)).settings.flags.is_on("follow-address")
+
+
+def test_an_upgrade_lets_a_member_that_has_moved_return_to_its_tunnel(settings: Settings) -> None:
+    layout = settings.layout
+    make_member(layout, "--cluster-init")
+    layout.record_file.write_text(layout.record(2379, "100.64.0.2", ["--follow-address"]))
+    (layout.data / "address").write_text("10.0.0.2")
+    assert check(read_facts(layout, Command.INSTALL)).settings.address == "10.0.0.2"
+    assert check(read_facts(layout, Command.UPGRADE)).settings.address == "100.64.0.2"
+
+
+def test_the_urls_in_a_configuration_file_settle_a_doubtful_address(settings: Settings, tmp_path: Path) -> None:
+    layout, file = settings.layout, tmp_path / "server.yaml"
+    own = {"cert-file": f"{layout.settings}/server.crt", "token-file": str(layout.token_file)}
+    file.write_text(json.dumps(own | {"advertise-client-urls": "https://10.0.0.2:2379"}))
+    make_member(layout, f"--config-file={file}")
+    assert check(read_facts(layout, Command.UPGRADE, network="ambiguous")).settings.address == "10.0.0.2"
+
+
+@pytest.mark.parametrize("has_unit", [False, True])
+def test_an_upgrade_starts_the_virtual_ip_only_if_its_unit_was_removed(has_unit: bool, settings: Settings) -> None:
+    """The operator may have stopped it, to keep the address away from this machine."""
+    make_member(settings.layout, *FOUNDER)
+    (settings.layout.unit_directory / VIRTUAL_IP_UNIT if has_unit else settings.layout.reinstall_marker).touch()
+    k3s, host = K3S.with_drop_in({"tls-san": "10.0.0.100"}), Host(NETWORKS["plain"], keepalived="keepalived")
+    facts = replace(read_facts(settings.layout, Command.UPGRADE), host=host, k3s=K3sFacts(k3s))
+    steps = [step.description for step in k3s_setup.update(facts, k3s, settings, may_run=True)]
+    for verb in ("start", "enable --quiet"):
+        assert (f"run systemctl {verb} {VIRTUAL_IP_UNIT}" in steps) != has_unit
 
 
 def test_an_instance_does_not_take_over_a_directory_with_other_files(

@@ -161,8 +161,9 @@ def _check_token(facts: Facts) -> None:
 
 def _describe_own_cluster(facts: Facts) -> str:
     settings = facts.settings
+    own = "an unknown cluster" if facts.service.is_identity_damaged else f"cluster {facts.service.cluster_id:x}"
     return (
-        f"This server is a member of cluster {facts.service.cluster_id:x}, and cannot join another with its data. If "
+        f"This server is a member of {own}, and cannot join another with its data. If "
         f"its cluster was reset or restored, run `dqlite-py service rejoin{settings.layout.option} --server URL`. To "
         f"move it to another cluster, stop {settings.layout.unit}, move the contents of {settings.data_directory} "
         "away, and repeat this command"

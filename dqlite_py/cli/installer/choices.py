@@ -96,14 +96,18 @@ def _address(facts: Facts) -> str:
     given, installed, listed = settings.saved.value("address"), settings.address, _listed_host(settings)
     if not facts.service.has_data and facts.request.flags and facts.command is Command.INSTALL:
         installed = ""  # a failed attempt may have chosen the wrong one
-    if installed and not given and facts.command is not Command.INSTALL and not _can_move(settings):
+    if installed and not given and not _may_choose_again(facts):
         return installed
-    named = [listed, *(urlsplit(url).hostname or "" for url in settings.saved.items("[a-z-]*advertise-[a-z]+-urls"))]
+    own = settings.flags if settings.config_file else settings.saved
+    client_urls, peer_urls = own.items("advertise-client-urls"), own.items("initial-advertise-peer-urls")
+    named = [*(urlsplit(url).hostname or "" for url in (*client_urls, *peer_urls)), listed]
+    # The certificate must stay valid for a given client URL, which may be on another network than the peers.
+    takes_listed = network.interface_with(listed) and not (network.interface_with(installed) or client_urls)
     try:
         return choose_address(
             network,
             given=given,
-            installed=installed if network.interface_with(installed) or not network.interface_with(listed) else listed,
+            installed=listed if takes_listed else installed,
             node_ips=k3s.items("node-ip") if k3s else (),
             interface=k3s.value("flannel-iface") if k3s else "",
             excluded=_excluded(facts),
@@ -113,6 +117,12 @@ def _address(facts: Facts) -> str:
         if given or not (known := next(filter(None, (installed, *named)), "")):
             raise
         return known
+
+
+def _may_choose_again(facts: Facts) -> bool:
+    """A package may be upgraded in a chroot, or while a tunnel is down. The server follows real moves by itself."""
+    is_about_addresses = bool(facts.request.flags.only("initial-cluster")) or "address" in facts.request.unset
+    return facts.command is Command.INSTALL or (is_about_addresses and _can_move(facts.settings))
 
 
 def _listed_host(settings: Settings) -> str:
@@ -135,19 +145,28 @@ def _can_move(settings: Settings) -> bool:
     return not (settings.config_file or names_address) and all(host in _UNSPECIFIC_HOSTS for host in hosts)
 
 
+def _may_follow(facts: Facts, address: str) -> bool:
+    """Addresses in ``--initial-cluster`` are fixed, unless the list was added to reconnect members that follow."""
+    settings, listed = facts.settings, _listed_host(facts.settings)
+    is_requested = settings.configured.is_on("follow-address")
+    is_declined = settings.configured.only("(no-)?follow-address") and not is_requested
+    if is_declined or not (_can_move(settings) and is_ip_address(address)):
+        return False
+    is_stale = is_ip_address(listed) and not facts.host.network.interface_with(listed)
+    has_followed = is_requested or facts.service.unit_flags.is_on("follow-address")
+    return not listed or (has_followed and (listed == address or is_stale))
+
+
 def _following_flags(facts: Facts, address: str) -> list[str]:
     """Return the flags with which the server follows its address, unless the operator has fixed it."""
-    settings, network = facts.settings, facts.host.network
-    listed = _listed_host(settings)
-    has_followed = facts.service.unit_flags.is_on("follow-address")
-    is_entry_stale = has_followed and is_ip_address(listed) and not network.interface_with(listed)
-    is_declined = settings.configured.only("(no-)?follow-address") and not settings.configured.is_on("follow-address")
-    if is_declined or not (_can_move(settings) and is_ip_address(address)):
+    if not _may_follow(facts, address):
         return []
-    if listed not in ("", address) and not is_entry_stale:
-        return []
-    words, link = ["--follow-address"], network.interface_with(address)
-    if facts.k3s and (interface := facts.k3s.config.value("flannel-iface")) and (not link or link.name == interface):
+    words, link = ["--follow-address"], facts.host.network.interface_with(address)
+    if facts.settings.has_plaintext_peers:  # a tunnel may protect them, so they must never use another interface
+        if not (interface := link.name if link else facts.service.unit_flags.value("address-interface")):
+            return []
+        words.append(f"--address-interface={interface}")
+    elif facts.k3s and (interface := facts.k3s.config.value("flannel-iface")) and (not link or link.name == interface):
         words.append(f"--address-interface={interface}")
     if excluded := _excluded(facts):
         words.append(f"--exclude-addresses={','.join(excluded)}")

@@ -48,8 +48,10 @@ class Service:
     """The results of earlier installations."""
 
     saved: Flags = field(default_factory=Flags)
-    unit_flags: Flags = field(default_factory=Flags)
-    cluster_id: int = 0  # 0 if the service has no data
+    has_unit: bool = False
+    unit_flags: Flags = field(default_factory=Flags)  # without a unit, only the recorded FOLLOWING_FLAGS
+    cluster_id: int = 0  # 0 if the service has no data, or if its identity is damaged
+    is_identity_damaged: bool = False
     token: str = field(default="", repr=False)  # the secret that it uses now
     first_token: str = field(default="", repr=False)  # the content of the token file, which a rotation does not change
     has_token_file: bool = False  # a dry run may be unable to read it
@@ -62,7 +64,7 @@ class Service:
     @property
     def has_data(self) -> bool:
         """Whether the server has become a member of a cluster."""
-        return bool(self.cluster_id)
+        return bool(self.cluster_id) or self.is_identity_damaged
 
 
 @dataclass(frozen=True, slots=True)

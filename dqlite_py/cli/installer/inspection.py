@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import replace
+from typing import TypeVar
 
 from dqlite_py.cli.installer import credentials, installed, k3s_migration, k3s_setup, membership, restore
 from dqlite_py.cli.installer.arguments import Request
@@ -15,7 +17,7 @@ from dqlite_py.cli.installer.flags import Flags, either_form, name_of, read_text
 from dqlite_py.cli.installer.help_files import installed_shells
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.k3s_choices import migration_of
-from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, require_root
+from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record, require_root
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
@@ -24,8 +26,10 @@ from dqlite_py.cli.installer.virtual_ip import find_keepalived, is_virtual_ip_ta
 from dqlite_py.cli.service_unit import find_unit_file
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
-from dqlite_py.errors import StartRefused
+from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.interfaces import read_network
+
+_T = TypeVar("_T")
 
 
 def read_machine(command: Command, request: Request, program: Program, layout: Layout) -> Facts:
@@ -39,7 +43,8 @@ def read_machine(command: Command, request: Request, program: Program, layout: L
     else:
         previous = installed.saved_flags(layout)
         saved = previous.without(either_form([*map(name_of, request.flags), *request.unset])).plus(request.flags)
-    settings = resolve(layout, saved, installed.installed_address(layout))
+    # An unattended upgrade must not make a move permanent, which may last only as long as an interface is down.
+    settings = resolve(layout, saved, installed.installed_address(layout, with_moves=command is not Command.UPGRADE))
     service = _read_service(settings, previous)
     k3s = _read_k3s(request, layout, service)
     return Facts(command, request, program, settings, _read_host(request, program, settings), service, k3s)
@@ -65,19 +70,33 @@ def _read_host(request: Request, program: Program, settings: Settings) -> Host:
 def _read_service(settings: Settings, saved: Flags) -> Service:
     layout, has_data = settings.layout, settings.has_data
     records_peers = has_data and saved.is_on("cluster-init") and layout.record_file.exists()
+    cluster_id = _unless_damaged("cluster ID", membership.own_cluster_id, settings) if has_data else 0
+    peer_urls = _unless_damaged("list of peers", membership.other_peer_urls, settings) if records_peers else None
+    recorded_flags = Flags(tuple(read_record(layout.record_file).get("following", ())))
     return Service(
         saved=saved,
-        unit_flags=installed.installed_command(layout)[1],
-        cluster_id=membership.own_cluster_id(settings) if has_data else 0,
-        token=credentials.stored_token(settings),
-        first_token=credentials.first_token(settings),
+        has_unit=layout.unit_file.exists(),
+        unit_flags=installed.installed_command(layout)[1] or recorded_flags,
+        cluster_id=cluster_id or 0,
+        is_identity_damaged=has_data and not cluster_id,
+        token=_unless_damaged("current token", credentials.stored_token, settings) or "",
+        first_token=_unless_damaged("token file", credentials.first_token, settings) or "",
         has_token_file=credentials.has_token_file(layout),
-        peer_urls=tuple(membership.other_peer_urls(settings)) if records_peers else None,
+        peer_urls=None if peer_urls is None else tuple(peer_urls),
         foreign_files=_foreign_files(layout) if layout.instance else (),
         has_k3s=not layout.instance and unit_drop_in(layout).exists(),
         is_joining=layout.join_marker.exists(),
         was_removed_with_package=layout.reinstall_marker.exists(),
     )
+
+
+def _unless_damaged(what: str, read: Callable[[Settings], _T], settings: Settings) -> _T | None:
+    """Damage must not block the upgrade or the new setting that repairs it."""
+    try:
+        return read(settings)
+    except (DqliteError, OSError, TypeError, ValueError):
+        warn(f"cannot read the {what} of {settings.layout.unit}; if the server fails to start, its log has the remedy")
+        return None
 
 
 def _foreign_files(layout: Layout) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_re
 from dqlite_py.cli.installer.settings import Settings, read_variables, resolve
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.service_unit import find_unit_file, parse_exec_start
-from dqlite_py.config.data_directory import followed_address, has_member_data
+from dqlite_py.config.data_directory import followed_address, has_member_data, last_peer_urls
 from dqlite_py.errors import StartRefused
 
 
@@ -74,13 +74,16 @@ def installed_command(layout: Layout) -> tuple[Program | None, Flags]:
     return Program(Path(words[0]).parent.parent) if words else None, Flags(tuple(words[2:]))
 
 
-def installed_address(layout: Layout) -> str:
+def installed_address(layout: Layout, *, with_moves: bool = True) -> str:
     """Return the address that the installer chose, or the one to which the server has moved since; or ""."""
     flags, given = installed_command(layout)[1], Flags(tuple(read_text(layout.flags_file).splitlines()))
-    moved = followed_address(str(layout.data)) if not flags or flags.is_on("follow-address") else ""
+    moved = followed_address(str(layout.data)) if with_moves and (not flags or flags.is_on("follow-address")) else ""
     names = [name for name in ("advertise-client-urls", "initial-advertise-peer-urls") if not given.only(name)]
     hosts = [urlsplit(url).hostname for name in names for url in flags.items(name)]
-    return next(filter(None, (moved, *hosts, read_record(layout.record_file).get("address"))), "")
+    hosts.append(read_record(layout.record_file).get("address"))
+    if not given.only("initial-advertise-peer-urls|initial-cluster|config-file"):  # 0.4.0 recorded no address
+        hosts += [urlsplit(url).hostname for url in last_peer_urls(str(layout.data))]
+    return next(filter(None, (moved, *hosts)), "")
 
 
 def join_token(settings: Settings) -> str:

@@ -35,7 +35,8 @@ def check_fit(facts: Facts, settings: Settings) -> K3sChoices:
             "describes, remove datastore-endpoint from k3s's settings, and pass the snapshot with --restore"
         )
     choices = choose_k3s(facts, k3s, settings.address)
-    if address := choose_virtual_ip(facts):
+    is_certain = facts.request.virtual_ip or facts.cluster.k3s  # the cluster may have replaced this machine's
+    if is_certain and (address := choose_virtual_ip(facts)):
         members, is_taken = facts.cluster.member_addresses, facts.k3s.is_virtual_ip_taken
         try:
             check_virtual_ip(address, settings.address, host.network, host.keepalived, members, is_taken=is_taken)

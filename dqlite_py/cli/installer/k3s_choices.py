@@ -47,7 +47,8 @@ def choose_virtual_ip(facts: Facts) -> str:
         return "" if given == NO_VIRTUAL_IP else given
     if facts.cluster.k3s and facts.cluster.k3s.record is not None:
         return facts.cluster.k3s.record.get(VIRTUAL_IP, "")
-    return facts.k3s.config.virtual_ip if facts.k3s else ""
+    is_new = facts.sets_up_k3s and not facts.service.has_data  # its drop-in may be left from another cluster
+    return facts.k3s.config.virtual_ip if facts.k3s and not is_new else ""
 
 
 def choose_k3s(facts: Facts, k3s: K3s, address: str) -> K3sChoices:
@@ -117,7 +118,8 @@ def _record(facts: Facts, k3s: K3s, state: K3sState) -> Mapping[str, str] | None
     may_change = is_established or not _joins(facts)
     if facts.request.records_k3s_settings and not may_change:
         raise StartRefused(reason="--record-k3s-settings is for a server of the cluster; join without it")
-    if facts.request.records_k3s_settings or not (state.bootstrap_keys or _joins(facts)):
+    is_sole_founder = not (state.bootstrap_keys or _joins(facts) or facts.settings.listed_peer_urls)
+    if facts.request.records_k3s_settings or is_sole_founder:
         return recorded_form(k3s, virtual_ip)
     if state.record is None:
         return recorded_form(k3s, virtual_ip) if may_change or not state.bootstrap_keys else None

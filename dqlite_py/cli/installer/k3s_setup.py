@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.request import urlopen
 
 from dqlite_py.cli.installer import k3s_migration
+from dqlite_py.cli.installer.choices import Activation, choose_activation
 from dqlite_py.cli.installer.credentials import store_variables
 from dqlite_py.cli.installer.facts import Facts, K3sFacts
 from dqlite_py.cli.installer.flags import read_text
@@ -32,7 +33,7 @@ from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say, warn, write, write_file
-from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, virtual_ip_steps
+from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual_ip, virtual_ip_steps
 from dqlite_py.errors import DqliteError, StartRefused
 
 if TYPE_CHECKING:
@@ -117,12 +118,16 @@ def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iter
     """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
     layout = settings.layout
     yield _unit_drop_in(k3s, layout)
-    if (secret := secret_of(k3s.drop_in_value("token"))) and k3s.configured_secret() in ("", secret):
+    secret = secret_of(k3s.drop_in_value("token"))
+    if secret and {k3s.configured_secret(), *k3s.saved_secrets()} <= {"", secret}:  # another one may be newer
         yield save_token(k3s, layout, secret)
     if facts.host.is_systemd_running:
         yield run("systemctl", "daemon-reload")
     if k3s.virtual_ip and facts.host.keepalived:
-        yield from _virtual_ip(facts, k3s)
+        if choose_activation(facts) in (Activation.START, Activation.ENABLE):
+            yield from _virtual_ip(facts, k3s)
+        else:
+            yield update_virtual_ip(k3s, facts.host.keepalived, layout, facts.program, may_restart=may_run)
     if may_run:
         yield run("systemctl", "start", f"{ADDRESS_UNIT}.path")
         record = partial(_record_if_missing, settings, k3s)

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,10 +82,10 @@ class Layout:
         commands = os.environ.get("INSTALL_DQLITE_PY_BIN_DIR") or record.get("commands", usual.command_directory)
         return cls(instance, Path(units).absolute(), Path(commands).absolute(), record.get("port"))
 
-    def record(self, port: int, address: str) -> str:
+    def record(self, port: int, address: str, following_flags: Sequence[str]) -> str:
         """Return the content of ``record_file``."""
         fields = {"units": str(self.unit_directory), "commands": str(self.command_directory), "port": port}
-        return json.dumps(fields | {"address": address}) + "\n"
+        return json.dumps(fields | {"address": address, "following": following_flags}) + "\n"
 
     @property
     def name(self) -> str:

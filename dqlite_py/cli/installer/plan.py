@@ -14,13 +14,24 @@ from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, read_text
+from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS
 from dqlite_py.cli.installer.help_files import write_help
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
 from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program
 from dqlite_py.cli.installer.paths import prepare_paths, server_paths
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, capture, delete, execute, remove, run, say, warn, write, write_file
+from dqlite_py.cli.installer.steps import (
+    Step,
+    capture,
+    delete,
+    execute,
+    remove,
+    run,
+    say,
+    update_unit,
+    warn,
+    write,
+)
 from dqlite_py.errors import StartRefused
 
 PACKAGE_READY_TIMEOUT_S: Final = 60.0  # a package manager must not wait for a quorum
@@ -39,13 +50,21 @@ def plan(facts: Facts, choices: Choices) -> Plan:
     """Return the plan for facts that have passed the checks."""
     settings, copy_steps = restore.use_copies(choices.settings, facts.program, facts.host.directories)
     choices = replace(choices, settings=settings)
-    is_new = not facts.service.has_data or (facts.service.is_joining and facts.is_asked_to_join)
     starts = facts.command is Command.INSTALL and choices.activation is Activation.START and facts.host.has_systemd
     # If no server responds, the service keeps trying, so that machines can be installed in any order.
     has_server = bool(settings.configured.value("server")) and facts.cluster.contact is not Contact.UNREACHABLE
-    is_join = is_new and starts and has_server
+    is_join = _is_new(facts) and starts and has_server
     marker = [write(settings.layout.join_marker, "")] if is_join else []
     return Plan([*_preparation(facts, choices, copy_steps)], [*marker, *_activation(facts, choices)], is_join)
+
+
+def _is_new(facts: Facts) -> bool:
+    """Return whether a failure may remove the service. One that has lost its data still serves k3s by its proxy."""
+    service = facts.service
+    if service.has_data:
+        return service.is_joining and facts.is_asked_to_join
+    is_upgrade = not (facts.is_asked_to_join or facts.sets_up_k3s)
+    return service.is_joining or not (service.has_unit and (service.has_k3s or is_upgrade))
 
 
 def completion(facts: Facts, choices: Choices, k3s_choices: K3sChoices | None) -> list[Step]:
@@ -103,7 +122,8 @@ def _check(settings: Settings, program: Program, variables: Mapping[str, str]) -
 
 def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
     settings, layout, program = choices.settings, choices.settings.layout, facts.program
-    yield write(layout.record_file, layout.record(settings.port, settings.address))
+    following_flags = settings.command_line.only(FOLLOWING_FLAGS).words
+    yield write(layout.record_file, layout.record(settings.port, settings.address, following_flags))
     yield write(layout.flags_file, settings.saved.as_text())
     yield write(layout.defaults_file, units.defaults_script(settings))
     yield write(layout.wrapper, units.wrapper_script(layout, program), 0o755)
@@ -121,7 +141,8 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
     yield write(layout.unit_file, partial(units.server_unit, settings, facts.program))
     if has_k3s := facts.sets_up_k3s or facts.service.has_k3s:
         yield from (write(layout.unit_directory / name, text) for name, text in units.address_units(settings).items())
-        yield _proxy_step(settings, facts.program, may_run=may_run)
+        proxy = partial(units.proxy_unit, settings, facts.program)  # k3s needs it while the server restarts
+        yield update_unit(layout.unit_directory / PROXY_UNIT, proxy, may_restart=may_run)
     yield run("systemctl", "daemon-reload")
     if activation in (Activation.ENABLE, Activation.START):
         yield run("systemctl", "enable", "--quiet", layout.unit)
@@ -133,20 +154,6 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
     timeout_s = PACKAGE_READY_TIMEOUT_S if facts.command is Command.UPGRADE else None
     yield Step(f"run systemctl {verb} {layout.unit}", partial(_restart, layout, verb, timeout_s))
     yield Step("remove the copies of a backup that the server has restored", partial(_remove_copies, settings))
-
-
-def _proxy_step(settings: Settings, program: Program, *, may_run: bool) -> Step:
-    """An unchanged proxy keeps running, because k3s needs it while the server restarts."""
-    path, render = settings.layout.unit_directory / PROXY_UNIT, partial(units.proxy_unit, settings, program)
-
-    def apply() -> None:
-        is_outdated = read_text(path) not in ("", render())
-        write_file(path, render())
-        if is_outdated and may_run:
-            execute(["systemctl", "daemon-reload"])
-            execute(["systemctl", "try-restart", PROXY_UNIT])
-
-    return Step(f"write {path}", apply, render)
 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:

@@ -87,6 +87,11 @@ class Settings:
         return [url for name, _, url in entries if name != self.configured.value("name")]
 
     @property
+    def has_plaintext_peers(self) -> bool:
+        """Whether the traffic between members is not encrypted."""
+        return any("http://" in urls.lower() for urls in self.configured.values("[a-z-]+-peer-urls|initial-cluster"))
+
+    @property
     def client_url(self) -> str:
         """The URL at which other machines reach this server."""
         return [*self.flags.items("advertise-client-urls"), self.url("https", self.port)][0]

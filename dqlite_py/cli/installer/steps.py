@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import UMASK
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.disk import atomic_write
@@ -104,6 +105,19 @@ def write(path: Path, content: str | Callable[[], str], mode: int = 0o644) -> St
         return content if isinstance(content, str) else content()
 
     return Step(f"write {path}", lambda: write_file(path, render(), mode), render)
+
+
+def update_unit(path: Path, render: Callable[[], str], *, may_restart: bool) -> Step:
+    """Return the step that writes a unit, and restarts it only if it runs and has changed."""
+
+    def apply() -> None:
+        is_outdated = read_text(path) not in ("", render())
+        write_file(path, render())
+        if is_outdated and may_restart:
+            execute(["systemctl", "daemon-reload"])
+            execute(["systemctl", "try-restart", path.name])
+
+    return Step(f"write {path}", apply, render)
 
 
 def delete(*paths: Path) -> None:

@@ -12,11 +12,11 @@ from typing import Final
 
 from dqlite_py.cli.installer.credentials import system_tool
 from dqlite_py.cli.installer.flags import read_text
-from dqlite_py.cli.installer.k3s import K3S_UNIT
+from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s
 from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, ApiServer, is_taken, link_of
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
-from dqlite_py.cli.installer.steps import Step, carry_out, execute, run, warn, write
+from dqlite_py.cli.installer.steps import Step, carry_out, execute, run, update_unit, warn, write
 from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.escaping import printable
@@ -110,6 +110,12 @@ def virtual_ip_steps(
     yield write(path, text)
     yield run("systemctl", "enable", "--quiet", VIRTUAL_IP_UNIT)
     yield Step(f"run systemctl start {VIRTUAL_IP_UNIT}", partial(_start, layout))
+
+
+def update_virtual_ip(k3s: K3s, keepalived: str, layout: Layout, program: Program, *, may_restart: bool) -> Step:
+    """Return the step that updates the unit, which stays stopped or disabled if the operator has left it so."""
+    render = partial(_unit, program, [keepalived, ip_address(k3s.virtual_ip), k3s.api_url, k3s.server_directory])
+    return update_unit(layout.unit_directory / VIRTUAL_IP_UNIT, render, may_restart=may_restart)
 
 
 def remove_virtual_ip(layout: Layout) -> Iterator[Step]:
