@@ -51,7 +51,8 @@ class InstalledMachine:
         self.k3s = _own_k3s(layout, config)
         self._timeout_s = timeout_s
         self._ignored = ignored
-        self._waiting_for, self._deadline_s = "", 0.0
+        self._conditions: set[str] = set()
+        self._deadline_s = 0.0
 
     def state(self) -> OwnState:
         """Read the data directory, the units and the record."""
@@ -163,9 +164,10 @@ class InstalledMachine:
         return announcements.announcing(announcement, (*own.listen_peer_urls, *own.listen_client_urls), self.token)
 
     def wait(self, condition: str, advice: str = "") -> None:
-        """Pause. The message is printed, and the timeout begins, whenever the condition changes."""
-        if condition != self._waiting_for:
-            self._waiting_for, self._deadline_s = condition, time.monotonic() + self._timeout_s
+        """Pause. The message is printed, and the timeout begins, once for each condition."""
+        if condition not in self._conditions:
+            self._conditions.add(condition)
+            self._deadline_s = time.monotonic() + self._timeout_s
             say(f"Waiting for {condition}. {advice}".strip())
         if time.monotonic() >= self._deadline_s:
             raise StartRefused(reason=f"gave up after waiting {self._timeout_s:g} s (--timeout) for {condition}")
