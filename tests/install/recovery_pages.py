@@ -1,7 +1,7 @@
 """Runs the manual's recovery procedures on machines with systemd.
 
 A block belongs to a procedure by its fence word ``service=NAME``. With the word ``waits``, its command
-runs in a terminal of its own, and the next one is typed when it has begun to wait.
+runs in a terminal of its own, and the next one is typed when the first has printed it.
 """
 
 from __future__ import annotations
@@ -88,8 +88,9 @@ def follow(
             if machine.program.exists():  # it has no package, and may have no route from which to derive an address
                 text = text.replace("dqlite-py service install", f"{INSTALL} --address 10.0.0.{number}")
             if "waits" in block.words:
+                if terminals:
+                    terminals[0].wait_for(text.strip())
                 terminals.append(Terminal(machine, text))
-                assert text.strip() in terminals[0].wait_for() or len(terminals) == 1
             else:
                 output += machine.check_output(f"set -e\n{without_download(text)}")
     return output + "".join(terminal.result() for terminal in terminals)

@@ -17,7 +17,17 @@ import pytest
 from harness.processes import eventually
 from tests.install.k3s_cluster import CONFIGMAPS, TIMEOUT_S, Cluster, set_up
 from tests.install.k3s_page import HEALTH
-from tests.install.k3s_servers import K3S_DATA, K3S_NODES, call, invocation_id, k3s_program, watch, without_download
+from tests.install.k3s_servers import (
+    K3S_DATA,
+    K3S_NODES,
+    call,
+    invocation_id,
+    k3s_program,
+    wait_for_k3s,
+    watch,
+    without_download,
+)
+from tests.install.networks import address_of
 from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout
 from tests.install.recovery_pages import EXAMPLE_TIME, PAGES, SNAPSHOT, follow, released_pages, wait_until_archived
 from tests.install.roots import SystemdMachine, booted
@@ -38,6 +48,7 @@ def caches_reloaded(machine: SystemdMachine) -> Iterator[None]:
     """Assert that no watch can resume from before the block."""
     version = call(machine, "GET", CONFIGMAPS)["metadata"]["resourceVersion"]
     yield
+    wait_for_k3s(machine)
     with watch(machine, CONFIGMAPS, version) as stream:
         (event,) = eventually(stream.events, "the watch is refused", TIMEOUT_S)
     assert (event["type"], event["object"]["code"]) == ("ERROR", 410)
@@ -80,6 +91,7 @@ class Manual:
         first = cluster.machines[0]
         follow("archive", cluster.machines, {"--snapshot-changes 1m": "--snapshot-changes 5s"}, self.pages)
         eventually(lambda: any((first.path / "mnt/backup").glob("base-*.zip")), "a base snapshot", TIMEOUT_S)
+        wait_for_k3s(first)  # with fewer than three servers, that restart was an outage
         cluster.ledger.create(first, "secrets")
         moment = first.check_output("date '+%F %T.%3N'").strip()
         with undone(cluster):
@@ -134,10 +146,10 @@ class Manual:
             saved.rename(first.path / "mnt/backup")
             command = without_download("dqlite-py service install --k3s --cluster-init --restore /mnt/backup")
             assert "K3S_TOKEN" in refusal(first, command)
-            assert "10.0.0.2" in refusal(first, f"{command} --token {token}")
             for machine in others:
+                assert address_of(machine) in refusal(first, f"{command} --token {token}")
                 machine.lose_disk()
-            cluster.prepare(others)
+                cluster.prepare([machine])
             if self.pages is PAGES:
                 follow("rebuild", cluster.machines, {"TOKEN": token})
             else:  # that manual has the token and the last step in its text
