@@ -107,6 +107,7 @@ def test_an_unusable_backup_is_refused_before_anything_stops(tmp_path: Path) -> 
         content = (machine.path / "mnt/old.zip").read_bytes()
         (machine.path / "mnt/bad.zip").write_bytes(content[:2_000_000] + bytes(8) + content[2_000_008:])
         before, (empty,) = processes(machine), (machine.path / "mnt/backup").glob("base-*.zip")
+        assert empty.name in machine.check_output("dqlite-py snapshot list")
         for words, text in {
             "": "--until",
             "/mnt/bad.zip": "damaged",

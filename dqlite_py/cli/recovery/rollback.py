@@ -94,7 +94,7 @@ class Rollback:
                 say(f"The target is checked again when this server has archived its last changes: {error.reason}")
             else:
                 return
-        self._stage(newest, progress)
+        self._stage(newest, progress, is_substitute=target != newest)
         self.close()
 
     def prepare(self, progress: Progress, /) -> Announcement:
@@ -112,7 +112,8 @@ class Rollback:
         """Free the space of the temporary files. The server has raised the revision itself."""
         self.close()
 
-    def _stage(self, target: RecoveryTarget, progress: Progress) -> None:
+    def _stage(self, target: RecoveryTarget, progress: Progress, *, is_substitute: bool = False) -> None:
+        """Build and check the snapshot. A substitute for the real target says nothing about k3s's token."""
         self.close()
         directory = str(self._machine.directory)
         identity_file = self._arguments.identity_file or self._machine.config.restore.identity_file
@@ -124,7 +125,7 @@ class Rollback:
                 manifest = snapshot.manifest
                 self._data_bytes = sum(one.size_bytes for one in manifest.databases)
                 preflight.require_space(snapshot.path, self._data_bytes, directory)
-                path = self._fit_to_k3s(snapshot, work, progress)
+                path = snapshot.path if is_substitute else self._fit_to_k3s(snapshot, work, progress)
                 if path != self._source:  # a snapshot that was built from an archive ends with this block
                     os.rename(path, path := f"{work}/checked.zip")
         self._snapshot = path
