@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from dqlite_py.backup.snapshot_file import (
     write_snapshot,
 )
 from dqlite_py.backup.snapshot_keys import read_keys
+from dqlite_py.cli.installer import rebuild
 from dqlite_py.cli.installer.cluster_facts import read_cluster
 from dqlite_py.cli.installer.k3s import bootstrap_key, derived_secret
 from dqlite_py.cli.installer.k3s_bootstrap import copy_with_secret, decrypt_bootstrap, encrypt_bootstrap, find_secret
@@ -27,7 +28,8 @@ from dqlite_py.cli.installer.k3s_state import RECORD_KEY
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import store
-from tests.install.situations import TOKEN, Situation
+from dqlite_py.pb import rpc_pb2
+from tests.install.situations import TOKEN, Situation, k3s_with
 
 OLD, NEW = derived_secret(TOKEN), "new,token"
 OLD_KEY, NEW_KEY = bootstrap_key(OLD).encode(), bootstrap_key(NEW).encode()
@@ -93,3 +95,28 @@ def test_a_rebuild_is_judged_by_its_backup_before_any_change(backup: Path, monke
     with pytest.raises(SnapshotRefused):
         inspected(TOKEN)
     assert not Layout().state.exists()
+
+
+@pytest.mark.parametrize(
+    ("role", "is_alive", "keeps_password"),
+    [("control-plane", False, False), ("control-plane", True, True), ("worker", False, True)],
+)
+def test_only_a_lost_server_gives_up_its_node_password(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str, is_alive: bool, keeps_password: bool
+) -> None:
+    password, lease = b"/registry/secrets/kube-system/n2.node-password.k3s", b"/registry/leases/kube-node-lease/n2"
+    values = {b"/registry/minions/n2": f"node-role.kubernetes.io/{role}".encode(), password: b"hash", lease: b"1"}
+
+    class Datastore:
+        def txn(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
+            (operation,), response = request.success, rpc_pb2.TxnResponse()
+            values[lease] += b"1" * is_alive
+            values.pop(operation.request_delete_range.key, None)
+            response.responses.add().response_range.kvs.add(value=values.get(operation.request_range.key))
+            return response
+
+    monkeypatch.setattr(rebuild, "_HEARTBEAT_WAIT_S", 0)
+    monkeypatch.setattr(rebuild, "_NODE_PASSWORD_FILE", tmp_path / "password")
+    with pytest.raises(StartRefused, match="node-name") if is_alive else nullcontext():
+        rebuild.take_over_node(Datastore(), k3s_with({"node-name": "N2"}))
+    assert (password in values) == keeps_password

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,6 +27,7 @@ from dqlite_py.cli.installer.steps import say, warn
 from dqlite_py.cluster.enrollment import STATUS_REQUEST, EnrollmentFailed, send_request
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
+from dqlite_py.errors import StartRefused
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.server.restore_source import build_restore_source
 from dqlite_py.system.address_choice import is_ip_address
@@ -34,6 +36,7 @@ from dqlite_py.system.escaping import printable
 _API_SERVERS_PREFIX: Final = kubernetes.prefix_of("masterleases")  # each key ends in an address
 _SERVER_LABEL: Final = b"node-role.kubernetes.io/control-plane"
 _NODE_PASSWORD_FILE: Final = Path("/etc/rancher/node/password")
+_HEARTBEAT_WAIT_S: Final = 15.0  # a kubelet renews its Lease every 10 s
 _MAX_PARALLEL_QUERIES: Final = 16
 
 
@@ -89,15 +92,28 @@ def take_over_node(client: DatastoreClient, k3s: K3s) -> None:
     """Let a new machine register under the name of a lost k3s server. Raises StartRefused.
 
     k3s would reject it for having another node password. The Node itself is kept, with its labels. An agent
-    keeps its password, because only the names of servers are known to be free once this member has joined.
+    keeps its password, because it may only be waiting for the servers to return.
     """
-    if _NODE_PASSWORD_FILE.exists() or is_true(k3s.value("with-node-id")):
+    if _NODE_PASSWORD_FILE.exists() or any(is_true(k3s.value(name)) for name in ("with-node-id", "disable-agent")):
         return
     name = (k3s.value("node-name") or os.uname().nodename).lower()
-    read = rpc_pb2.RangeRequest(key=kubernetes.key_of("nodes", name).encode())
-    (response,) = client.txn(rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=read)])).responses
-    if any(_SERVER_LABEL in node.value for node in response.response_range.kvs):
-        key = kubernetes.key_of("secrets", f"{name}.node-password.k3s", "kube-system").encode()
-        delete = rpc_pb2.DeleteRangeRequest(key=key)
-        client.txn(rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_delete_range=delete)]))
-        say(f"This machine takes over the node {printable(name)} of a lost server.")
+    password = kubernetes.key_of("secrets", f"{name}.node-password.k3s", "kube-system")
+    if _SERVER_LABEL not in _read(client, kubernetes.key_of("nodes", name)) or not _read(client, password):
+        return
+    say(f"Checking that the server that had the node name {printable(name)} is gone")
+    lease = kubernetes.key_of("leases", name, "kube-node-lease")
+    heartbeat = _read(client, lease)
+    time.sleep(_HEARTBEAT_WAIT_S)
+    if _read(client, lease) != heartbeat:
+        raise StartRefused(
+            reason=f"a running k3s server has the node name {printable(name)}; change this machine's host name, or set "
+            "node-name in k3s's configuration"
+        )
+    delete = rpc_pb2.DeleteRangeRequest(key=password.encode())
+    client.txn(rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_delete_range=delete)]))
+
+
+def _read(client: DatastoreClient, key: kubernetes.ObjectKey) -> bytes:
+    read = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key.encode()))
+    (response,) = client.txn(rpc_pb2.TxnRequest(success=[read])).responses
+    return b"".join(one.value for one in response.response_range.kvs)
