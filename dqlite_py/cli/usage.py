@@ -73,7 +73,7 @@ def command(
         with SnapshotFileReader(find_snapshot(snapshot, directory), identities) as file, usage_scanner(file) as scan:
             while report.next_request is not None:
                 report.add(scan(report.next_request))
-    result = sizes | report.as_json(limit)
+    result: dict[str, Any] = sizes | report.as_json(limit)
     if output == "json":
         click.echo(json.dumps(result, indent=2))
         return
