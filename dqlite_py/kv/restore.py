@@ -11,6 +11,7 @@ from dqlite_py.pb import restore_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 
 MAX_RESTORED_KEYS: Final = 4000  # per request, which occupies the writer
+MAX_SUBSTRING_BYTES: Final = 1024  # SQLite's search is quadratic, and cannot be interrupted within one key
 _PAGE_SCANNED_ROWS: Final = 20_000
 _PAGE_BYTES: Final = 1 << 20
 _ROW_OVERHEAD_BYTES: Final = 200  # limits the number of small rows in a page
@@ -26,7 +27,12 @@ _NEWEST_VERSION = _ROWS.format(id="MAX(id)", rest="GROUP BY key HAVING found&1=0
 
 
 def read_history(request: pb.ReadHistoryRequest, view: RevisionView) -> pb.ReadHistoryResponse:
-    """Return one page of versions. Its work is bounded, so a page before the last one may be empty."""
+    """Return one page of versions. Its work is bounded, so a page before the last one may be empty.
+
+    Raises RequestTooLarge if the substring is too long.
+    """
+    if len(request.substring) > MAX_SUBSTRING_BYTES:
+        raise errors.RequestTooLarge
     page = pb.ReadHistoryResponse(current_revision=view.revision, compact_revision=view.compact_revision)
     revision = request.revision or view.revision
     if not view.compact_revision <= revision <= view.revision:
