@@ -87,6 +87,13 @@ class ObjectKey(NamedTuple):
         """The CustomResourceDefinition of a custom resource; None for a built-in kind."""
         return None if self.group in _BUILT_IN_GROUPS else key_of(DEFINITIONS, self.qualified_kind)
 
+    @property
+    def containers(self) -> list[ObjectKey]:
+        """The objects whose deletion deletes this one, although it has no owner reference to them."""
+        namespace = key_of("namespaces", self.namespace) if self.namespace else None
+        service = self._replace(kind="services") if self.qualified_kind == "endpoints" else None
+        return [one for one in (namespace, self.definition, service) if one]
+
     def is_of_kind(self, text: str) -> bool:
         """Return whether a user's ``KIND[.GROUP]``, in the singular or plural, can mean this object's kind."""
         kind, _, group = text.lower().partition(".")
@@ -169,6 +176,8 @@ class Definition(NamedTuple):
     schemas: Mapping[str, Any]  # by version
     stored_versions: frozenset[str]
     has_conversion_webhook: bool
+    webhook_service: ObjectKey | None
+    used_versions: frozenset[str]  # those that the API server converts a stored resource to
 
 
 @dataclass(slots=True, repr=False)  # the value may be that of a Secret
@@ -192,8 +201,10 @@ class StoredObject:
 
     @property
     def is_adoptable(self) -> bool:
-        """Whether this is a pod that its ReplicaSet would adopt if it had no owner."""
+        """Whether this is a ReplicaSet's pod or a StatefulSet's claim, which would be adopted if it had no owner."""
         owners = [(one.api_version, one.kind) for one in self.metadata.owner_references]
+        if (self.api_version, self.kind, owners) == ("v1", "PersistentVolumeClaim", [("apps/v1", "StatefulSet")]):
+            return True
         is_replica = (self.api_version, self.kind, owners) == ("v1", "Pod", [("apps/v1", "ReplicaSet")])
         return is_replica and self.read(pb.Pod).status.phase in ("Pending", "Running")
 
@@ -238,17 +249,27 @@ class StoredObject:
             for name in _BINDING_ANNOTATIONS:
                 claim.metadata.annotations.pop(name, None)
 
+    def claim_prefixes(self, key: ObjectKey) -> list[bytes]:
+        """Return the keys of the claims of the StatefulSet at ``key``, without their ordinals. Raises DecodeError."""
+        names = (f"{one.metadata.name}-{key.name}-" for one in self.read(pb.StatefulSet).spec.volume_claim_templates)
+        return [key_of("persistentvolumeclaims", name, key.namespace).encode() for name in names]
+
     def read_definition(self) -> Definition:
         """Parse a CustomResourceDefinition, which may be stored as v1beta1 or v1. Raises DecodeError."""
         try:
             document = json.loads(self.value)
             spec = document["spec"]
+            conversion = spec.get("conversion", {})
+            webhook = conversion.get("webhookClientConfig") or conversion.get("webhook", {}).get("clientConfig", {})
+            service = webhook.get("service")
             return Definition(
                 spec["names"]["kind"],
                 spec["scope"] == "Namespaced",
                 {one["name"]: one.get("schema") or spec.get("validation") for one in spec["versions"]},
                 frozenset(document.get("status", {}).get("storedVersions") or ()),
-                spec.get("conversion", {}).get("strategy") == "Webhook",
+                conversion.get("strategy") == "Webhook",
+                key_of("services", service["name"], service["namespace"]) if service else None,
+                frozenset(one["name"] for one in spec["versions"] if one.get("served") or one.get("storage")),
             )
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise DecodeError from error

@@ -6,6 +6,7 @@ A restore bypasses the API server, so the plan has to keep the invariants that t
 from __future__ import annotations
 
 import re
+import uuid
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, cached_property
@@ -34,6 +35,10 @@ _WORKLOADS: Final = ("cronjobs", "daemonsets", "deployments", "jobs", "pods", "r
 _NEVER_REPLACED: Final = (DEFINITIONS, CLAIMS, VOLUMES, "leases", "nodes", "pods", "servicecidrs")
 _STABLE_VERSION: Final = re.compile(r"v\d+")
 _MAX_DEPENDENCY_DEPTH: Final = 100
+_DECRYPTION_ADVICE: Final = (
+    "If k3s encrypted it with aescbc, run the command as root on a k3s server, and pass any earlier token with "
+    "--k3s-token-file"
+)
 
 
 class _NotWritten(Exception):
@@ -138,6 +143,12 @@ class ObjectPlanner:
             raise _NotWritten(Action.KEEP, EXISTS_NOTE)
         if one.key.qualified_kind in _NEVER_REPLACED:
             raise _NotWritten(Action.KEEP, f"{EXISTS_NOTE}, and this kind is never replaced")
+        is_recreated = stored.create_revision != one.old.create_revision
+        if is_recreated and content is None and kubernetes.encryption_header(one.old.value):
+            # Its former UID and owners would return, and the garbage collector could delete it.
+            raise _NotWritten(
+                Action.REFUSE, f"it was recreated, so it must be decrypted to keep its UID. {_DECRYPTION_ADVICE}"
+            )
         one.step.action = Action.REPLACE
         if current and content:
             content.metadata.uid = current.metadata.uid
@@ -160,6 +171,8 @@ class ObjectPlanner:
                 raise _NotWritten(Action.SKIP, "its reclaim policy deleted its storage")
             elif kind == "services":
                 self._allocator.assign(step, content)
+            elif kind == "statefulsets" and step.action is Action.RESTORE:
+                self._require_claims(one, content)
         elif not kubernetes.encryption_header(one.old.value):
             raise DecodeError
         elif kind not in ("secrets", "configmaps"):
@@ -173,11 +186,7 @@ class ObjectPlanner:
             one.step.conditions.update(self._bootstrap_keys)  # k3s changes them when it rotates its keys
         value = self._reencrypter.convert(one.key.qualified_kind, one.old.value, one.content)
         if value is None:
-            raise _NotWritten(
-                Action.REFUSE,
-                "the API server may be unable to decrypt it. If k3s encrypted it with aescbc, run the command as "
-                "root on a k3s server, and pass any earlier token with --k3s-token-file",
-            )
+            raise _NotWritten(Action.REFUSE, f"the API server may be unable to decrypt it. {_DECRYPTION_ADVICE}")
         if kubernetes.encryption_header(value) != kubernetes.encryption_header(one.old.value):
             one.step.notes.append("converted to the cluster's current encryption")
         return value
@@ -239,6 +248,9 @@ class ObjectPlanner:
             raise _NotWritten(Action.REFUSE, "its definition now has another kind or scope")
         if version not in new.schemas or (new.has_conversion_webhook and version not in new.stored_versions):
             raise _NotWritten(Action.REFUSE, f"its definition no longer stores version {version}")
+        service = new.webhook_service if new.used_versions - {version} else None
+        if service and not (service.encode() in self._selected or self._cluster.get(service.encode())):
+            raise _NotWritten(Action.REFUSE, f"its conversion webhook {service} is gone; restore or install that first")
         if old.schemas.get(version) != new.schemas[version]:
             one.step.notes.append("its schema has changed, so check that it is still valid")
 
@@ -287,6 +299,17 @@ class ObjectPlanner:
             if (content := self._source.parse(one.value))
         }
 
+    def _require_claims(self, one: _Object, stateful_set: StoredObject) -> None:
+        """Restore a StatefulSet only after its claims, because it would create empty ones with their names."""
+        for prefix in stateful_set.claim_prefixes(one.key):
+            for old in self._source.keyspace.scan(prefix):
+                key, claim = parse_key(old.key), self._source.parse(old.value)
+                if not (key and claim and old.key[len(prefix) :].isdigit()) or claim.is_terminating:
+                    continue
+                is_dependent = any(owner.kind in ("StatefulSet", "Pod") for owner in claim.metadata.owner_references)
+                if not is_dependent:
+                    self._require(one, key)
+
     def _check_claim(self, one: _Object, claim: StoredObject) -> None:
         """Keep a claim's binding if its volume is still available to it, and otherwise unbind it."""
         if not (name := claim.read(pb.Claim).spec.volume_name):
@@ -306,6 +329,10 @@ class ObjectPlanner:
             if is_own or (not spec.claim.uid and reserved_for in (("", ""), (one.key.namespace, one.key.name))):
                 one.step.notes.append(f"binds volume {name} again")
                 return
+            if name.endswith(claim.metadata.uid):  # a provisioner would choose this name again, and do nothing
+                claim.metadata.uid = str(uuid.uuid4())
+                claim.store_identity()
+                one.step.notes.append("gets a new UID")
         claim.unbind_claim()
         fate = "belongs to another claim" if volume else "was deleted"
         one.step.notes.append(f"its volume {name} {fate}, so it requests a new, EMPTY volume")
@@ -322,7 +349,7 @@ def _follow_owner(one: _Object, owner: _Object) -> None:
     one.step.family = owner.step.family
     one.has_cyclic_owners |= owner.has_cyclic_owners or not owner.step.writes  # the owner is still being planned
     if owner.content.metadata.owner_references and not one.has_cyclic_owners:
-        if one.content.is_adoptable:  # in a later wave, the ReplicaSet would have replaced it already
+        if one.content.is_adoptable:  # in a later wave, its owner would have replaced it already
             one.content.remove_owners()
         else:
             one.wave = max(one.wave, owner.wave + 1)

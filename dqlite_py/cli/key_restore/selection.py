@@ -118,7 +118,7 @@ def _dependents(root: KeyValue, source: Keyring) -> Iterator[KeyValue]:
                 continue
             content = source.parse(one.value)
             is_owned = content and any(owner.uid in owners for owner in content.metadata.owner_references)
-            if is_owned or containers & {key_of(DEFINITIONS, key.qualified_kind), key_of("namespaces", key.namespace)}:
+            if is_owned or not containers.isdisjoint(key.containers):
                 seen.add(one.key)
                 generation.append(one)
         yield from generation

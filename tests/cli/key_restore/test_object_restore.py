@@ -23,7 +23,7 @@ SHOP = b"/registry/namespaces/shop"
 TILL = b"/registry/example.test/tills/shop/one"
 TILLS = key_of(kubernetes.DEFINITIONS, "tills.example.test").encode()
 TERMINATING = {"deletion_timestamp": {"seconds": 1}}
-TYPES = {"Service": pb.Service, "ServiceCIDR": pb.ServiceCidr}
+TYPES = {"Service": pb.Service, "ServiceCIDR": pb.ServiceCidr, "StatefulSet": pb.StatefulSet}
 TYPES |= {"PersistentVolume": pb.Volume, "PersistentVolumeClaim": pb.Claim}
 
 
@@ -195,6 +195,24 @@ def test_a_resource_that_its_definition_cannot_read_is_refused_with_its_dependen
     assert sorted(report.listed("refused")) == ["configmaps/shop/a", "tills.example.test/shop/one"]
 
 
+WEBHOOK = {"service": {"namespace": "shop", "name": "converter"}}
+
+
+@pytest.mark.parametrize("webhook", [{"webhookClientConfig": WEBHOOK}, {"webhook": {"clientConfig": WEBHOOK}}])
+def test_a_resource_that_needs_conversion_returns_only_with_the_service_of_its_webhook(cluster, webhook):
+    add_till(cluster)
+    document = json.loads(cluster.state()[TILLS]) | {"status": {"storedVersions": ["v1", "v2"]}}
+    document["spec"]["versions"].append({"name": "v2", "served": True, "storage": True})
+    document["spec"]["conversion"] = {"strategy": "Webhook", **webhook}
+    cluster.put(TILLS, json.dumps(document).encode())
+    add_service(cluster, "shop/converter", "None", 0)
+    before = delete_shop(cluster)
+    report = cluster.restore("-n", "shop", "--object=till/one")
+    assert (report.code, cluster.commits) == (1, [])
+    assert "services/shop/converter" in report.note("tills.example.test/shop/one")
+    assert (cluster.restore("-n", "shop").code, cluster.state()) == (0, before)
+
+
 def test_a_changed_schema_is_reported_and_the_definition_is_not_replaced(cluster):
     add_till(cluster)
     cluster.delete(TILL)
@@ -278,6 +296,14 @@ def test_a_replaced_service_keeps_its_current_cluster_ip(cluster):
     assert addresses_of(read(cluster, service)) == ["10.43.0.2", 30000]
 
 
+def test_a_service_returns_with_its_endpoints_which_have_no_owner_reference(cluster):
+    keys = [add_service(cluster, "shop/external", "None", 0), add(cluster, "Endpoints", "shop/external")]
+    before = cluster.state()
+    cluster.delete(*keys, add(cluster, "Endpoints", "shop/other"))
+    cluster.restore("-n", "shop", "--object=svc/external")
+    assert cluster.state() == before
+
+
 def test_a_service_is_refused_if_no_port_is_free(cluster):
     set_bitmap(cluster, NODE_PORTS_KEY, "30000-30001", b"\3")
     cluster.delete(add_service(cluster, "shop/a", "None", 30000))
@@ -306,6 +332,40 @@ def test_a_claim_keeps_only_a_volume_that_is_still_its_own(cluster, policy, hold
     assert cluster.restore("-n", "shop").code == (bound_to is None)
     assert (read(cluster, claim).read(pb.Claim).spec.volume_name if claim in cluster.state() else None) == bound_to
     assert (volume in cluster.state()) == (holder is not None or policy == "Retain")
+
+
+def test_a_claim_gets_a_new_uid_if_its_next_volume_would_have_the_name_of_another_claims_volume(cluster):
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data", uid="1234", spec={"volume_name": "pvc-1234"})
+    owned = add(cluster, "ConfigMap", "shop/a", owner=claim)
+    delete_shop(cluster)
+    add(cluster, "PersistentVolume", "pvc-1234", spec={"reclaim_policy": "Retain", "claim": {"uid": "another"}})
+    assert cluster.restore("-n", "shop").code == 0
+    assert read(cluster, owned).metadata.owner_references[0].uid == read(cluster, claim).metadata.uid != "1234"
+
+
+def test_a_stateful_set_returns_with_its_claims_instead_of_creating_empty_ones(cluster):
+    spec = {"volume_claim_templates": [{"metadata": {"name": "data"}}]}
+    workload = add(cluster, "StatefulSet", "shop/db", spec=spec)
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data-db-0", uid="claim", spec={"volume_name": "disk"})
+    add(cluster, "PersistentVolumeClaim", "shop/data-db-other-0")
+    add(cluster, "PersistentVolume", "disk", spec={"reclaim_policy": "Delete", "claim": {"uid": "claim"}})
+    delete_shop(cluster)
+    assert "statefulsets/shop/db" in cluster.restore("-n", "shop", "--dry-run").listed("refuse")
+    add(cluster, "PersistentVolume", "disk", spec={"reclaim_policy": "Retain", "claim": {"uid": "claim"}})
+    assert cluster.restore("-n", "shop", "--object=sts/db").code == 0
+    assert cluster.commits == [[SHOP, claim, workload]]
+
+
+@pytest.mark.parametrize("words", [[], ["--object=sts/db"]])
+@pytest.mark.parametrize("has_operator", [False, True])
+def test_a_stateful_set_returns_with_the_claims_that_it_owns(cluster, words, has_operator):
+    add_till(cluster)
+    spec = {"volume_claim_templates": [{"metadata": {"name": "data"}}]}
+    workload = add(cluster, "StatefulSet", "shop/db", spec=spec, version="apps/v1", owner=TILL if has_operator else b"")
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data-db-0", owner=workload)
+    delete_shop(cluster)
+    assert cluster.restore("-n", "shop", *words).code == 0
+    assert {workload, claim} <= set(cluster.commits[0])
 
 
 # --- Secrets --------------------------------------------------------------------------------------
@@ -349,6 +409,18 @@ def test_a_secret_under_another_key_is_reencrypted_or_refused(cluster, old, new)
     assert read(cluster, secret).metadata.annotations["value"] == b"swordfish"
     assert parse_object(cluster.state()[secret]) is None
     assert "swordfish" not in repr(reports)
+
+
+def test_a_recreated_secret_is_not_replaced_by_one_with_its_former_uid_and_owner(cluster):
+    header = set_encryption_key(cluster, "k")
+    owner = add(cluster, "Deployment", "shop/web")
+    cluster.delete(add(cluster, "Secret", "shop/password", owner=owner, header=header), owner)
+    add(cluster, "Deployment", "shop/web", uid="new-owner")
+    secret = add(cluster, "Secret", "shop/password", owner=owner, header=header, uid="new")
+    for words, code in (([], 1), ([token_option(cluster, "token")], 0)):
+        report = cluster.restore("-n", "shop", "--object=secret/password", "--replace", *words)
+        metadata = read(cluster, secret).metadata
+        assert (metadata.uid, metadata.owner_references[0].uid, report.code) == ("new", "new-owner", code)
 
 
 def test_a_rotation_between_the_plan_and_the_commit_is_noticed(cluster):
