@@ -40,6 +40,13 @@ from dqlite_py.backup.timeline_reader import TimelineReader
 _COMPARED_SEGMENTS: Final = 16
 
 
+class RevisionUnreachable(SnapshotRefused):
+    """No snapshot or archived entry ends at the requested revision."""
+
+    FIELDS = ("reason", "later_revision")
+    later_revision: int  # the next one that can be recovered, or 0
+
+
 class _Recovery(NamedTuple):
     """What a rewind must build, and from which backups."""
 
@@ -429,8 +436,9 @@ def _unreachable_revision(reader: TimelineReader, revision: int, why: str, neare
         later = (snapshot.summary.revision for snapshot in reader.timeline.snapshots)
         nearest = nearest + sorted(number for number in later if number > revision)[:1]
     named = " and ".join(f"revision {number}" for number in nearest) or "none"
-    return SnapshotRefused(
+    return RevisionUnreachable(
         reason=f"cannot recover revision {revision} of timeline {reader.timeline.cluster_id:x} "
         f"from {reader.location}: {why}. Nearest recoverable: {named}. `dqlite-py snapshot list` "
-        "shows any other timelines"
+        "shows any other timelines",
+        later_revision=next((number for number in nearest if number > revision), 0),
     )

@@ -77,6 +77,18 @@ def find_backups(directory: str) -> str:
     service = service_backups() if _is_default_directory() else None
     if service is None or _has_snapshots(directory):
         return keep_directory(directory)
+    return _use_destination(service)
+
+
+def find_all_backups(directory: str) -> list[str]:
+    """Like ``find_backups``, but snapshots in the working directory follow the service's instead of hiding them."""
+    service = service_backups() if _is_default_directory() else None
+    if service is None:
+        return [with_credentials(directory)]
+    return [_use_destination(service), *filter(_has_snapshots, [directory])]
+
+
+def _use_destination(service: ServiceBackups) -> str:
     destination, *mirrors = service.locations
     mirror = "".join(f" For its mirror, pass --dir {one}." for one in mirrors)
     _say(f"Looking in {destination}, where {service.unit} keeps its backups.{mirror}")

@@ -21,9 +21,9 @@ from dqlite_py.cli.key_restore.objects import CLAIMS, VOLUMES
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
 from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.cli.key_restore.sources import Source, SourceFinder
+from dqlite_py.cli.key_restore.sources import SourceFinder
 from dqlite_py.cli.key_restore.steps import Action, Step
-from dqlite_py.cli.service_backups import find_backups
+from dqlite_py.cli.service_backups import find_all_backups
 from dqlite_py.errors import DqliteError
 from dqlite_py.kubernetes import prefix_of
 from dqlite_py.pb import rpc_pb2
@@ -47,12 +47,15 @@ def restore_keys(
         cluster = Keyspace(connection.call, "the cluster's history")
         cluster.status()  # an old server or a missing role is reported before any backup is read
         finder = SourceFinder(selection, cluster, cluster_id, tokens, files, _say)
-        source = finder.find(backup, partial(find_backups, directory))
+        source = finder.find(backup, partial(find_all_backups, directory))
         click.echo(printable(f"Source: {source}, {source.describe_age()}"))
         if source.earlier_revision:
             _say(f"For the state before an earlier deletion, pass --revision {source.earlier_revision}.")
         restorer = Restorer(selection, source, cluster, connection.call, tokens, options)
-        _report(restorer.run(), source, options)
+        # Without a target, any further deletion would make a repeated command choose a half-restored state.
+        has_target = backup.target and (backup.target.unix_s is not None or backup.target.revision)
+        repetition = "the command" if has_target else f"the command with --revision {source.keyspace.revision}"
+        _report(restorer.run(), options, repetition)
 
 
 def _k3s_tokens(files: Iterable[str]) -> list[str]:
@@ -64,7 +67,7 @@ def _k3s_tokens(files: Iterable[str]) -> list[str]:
     return [token for token in tokens if token and token.isprintable()]
 
 
-def _report(commits: Iterable[list[Step]], source: Source, options: KeyRestoreOptions) -> None:
+def _report(commits: Iterable[list[Step]], options: KeyRestoreOptions, repetition: str) -> None:
     counts, has_volumes, events = Counter[Action](), options.prefix is None, 0
     try:
         for steps in commits:
@@ -77,7 +80,7 @@ def _report(commits: Iterable[list[Step]], source: Source, options: KeyRestoreOp
                 _say(f"Committed: {format_count(counts[Action.RESTORE] + counts[Action.REPLACE])} so far")
     except (DqliteError, CallRefused, KeyboardInterrupt):
         if counts and not options.dry_run:
-            _say(f"The restore from {source} is incomplete. Repeat the command to finish it.")
+            _say(f"The restore is incomplete. Repeat {repetition} to finish it.")
         raise
     if events:
         click.echo(_line(Step(b"", f"events ({events})", Action.SKIP, ["they are temporary"]), options), nl=False)

@@ -15,6 +15,7 @@ from dqlite_py.backup import rewind
 from dqlite_py.backup.inventory import BackupLister, ListedSnapshot
 from dqlite_py.backup.key_history import open_keyspace, replay_history
 from dqlite_py.backup.restore import RestoreSource
+from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
 from dqlite_py.backup.timeline_reader import TimelineReader
 from dqlite_py.cli.key_restore.deletions import DeletionSearch
@@ -57,11 +58,11 @@ class SourceFinder:
     resources: ExitStack
     show_progress: Callable[[str], None]
 
-    def find(self, backup: RestoreSource, default_location: Callable[[], str]) -> Source:
+    def find(self, backup: RestoreSource, default_locations: Callable[[], Sequence[str]]) -> Source:
         """Return the requested state, or else the newest one from before the deletion.
 
         Without a path in ``backup``, the cluster's history is preferred to its backups in the default
-        location. Raises RestoreRefused or SnapshotRefused.
+        locations. Raises RestoreRefused or SnapshotRefused.
         """
         target, is_default = backup.target or RecoveryTarget(), not backup.path
         if is_default and target.unix_s is None and target.timeline is None:
@@ -69,18 +70,50 @@ class SourceFinder:
                 return self._require_selection(Source(self.cluster.at(target.revision)))
             if not target.revision and (found := self._before_deletion(Source(self.cluster))):
                 return found
-        backup = replace(backup, path=backup.path or default_location())
+            if target.revision:  # it means another state in another cluster's backups
+                backup = replace(backup, target=replace(target, timeline=self.cluster_id))
         if not is_default and not rewind.is_destination(backup.path):
             return self._from_file(backup, target)
+        backups = [replace(backup, path=path) for path in default_locations()] if is_default else [backup]
         if target.unix_s is not None or target.revision:
-            return self._require_selection(self._open(backup))
-        if found := self._search_backups(backup, target, is_default=is_default):
+            return self._require_selection(self._open_first(backups))
+        candidates = (
+            self._for_another_location().search_backups(one, target, is_default=is_default) for one in backups
+        )
+        if found := max(filter(None, candidates), key=lambda one: one.keyspace.revision, default=None):
             return found
-        places = f"the cluster's history or its backups in {backup.path}" if is_default else backup.path
+        places = " or ".join(one.path for one in backups)
+        places = f"the cluster's history or its backups in {places}" if is_default else places
         raise RestoreRefused(
             reason=f"found no state from before a deletion of {self.selection} in {places}. Check the name, or "
             "select a state with a snapshot file, --until, --revision or --timeline"
         )
+
+    def _for_another_location(self) -> SourceFinder:
+        """Return a finder that leaves the files of this one's results open."""
+        return replace(self, resources=self.resources.enter_context(ExitStack()))
+
+    def _open_first(self, backups: Sequence[RestoreSource]) -> Source:
+        """Open the recovery target in the first location that has it."""
+        for backup in backups[:-1]:
+            try:
+                return self._open_target(backup)
+            except SnapshotRefused as error:
+                backup.warn(error.reason)
+        return self._open_target(backups[-1])
+
+    def _open_target(self, backup: RestoreSource) -> Source:
+        """Open a recovery target. A revision at which no backup ends may be in the history of the next one."""
+        try:
+            return self._open(backup)
+        except rewind.RevisionUnreachable as error:
+            target = backup.target
+            if not (target and target.revision and error.later_revision):
+                raise
+            later = self._open(replace(backup, target=replace(target, revision=error.later_revision)))
+            if target.revision < later.keyspace.status().compact_revision:
+                raise
+            return later._replace(keyspace=later.keyspace.at(target.revision))
 
     def _from_file(self, backup: RestoreSource, target: RecoveryTarget) -> Source:
         source = self._open(replace(backup, target=replace(target, revision=None)))
@@ -92,7 +125,7 @@ class SourceFinder:
         return self._require_selection(source)
 
     def _open(self, backup: RestoreSource) -> Source:
-        self.resources.close()  # only one backup is unpacked at a time
+        self.resources.close()  # only one backup of a location is unpacked at a time
         self.show_progress(f"Reading {backup.path}")
         view, origin = self.resources.enter_context(open_keyspace(backup))
         return Source(Keyspace(partial(read_history, view=view), backup.path, view.revision), origin.unix_time_s)
@@ -112,14 +145,14 @@ class SourceFinder:
         keyspace = earlier if self._has_selection(earlier) else keyspace
         return Source(keyspace, source.saved_unix_s, search.revision_before_earlier(keyspace.revision))
 
-    def _search_backups(self, backup: RestoreSource, target: RecoveryTarget, *, is_default: bool) -> Source | None:
+    def search_backups(self, backup: RestoreSource, target: RecoveryTarget, *, is_default: bool) -> Source | None:
         """Search the snapshots, newest first, each with the archived changes that follow it."""
         inventory = BackupLister(backup.path, backup.identities).list()
         for unreadable in inventory.unreadable:
             backup.warn(unreadable.error.reason)
         if target.timeline is None and self.cluster_id in inventory.timelines:
             target = RecoveryTarget(timeline=self.cluster_id)
-        if target.timeline is None and is_default:
+        if is_default and target.timeline not in inventory.timelines:
             return None  # another cluster's backups are used only on request
         timeline = choose_timeline(inventory, target)
         reader, last_index = TimelineReader(inventory, timeline, backup.identities, backup.warn), timeline.last_index

@@ -14,6 +14,7 @@ import pyrage
 import pytest
 from grpc import StatusCode
 
+from dqlite_py.cli import service_backups
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
@@ -98,6 +99,36 @@ def test_the_default_backup_is_the_newest_intact_snapshot_from_before_the_deleti
         report = run_restore(capsys, "--prefix=a/", *words)
         assert values(client) == {KEYS[0]: b"recreated", KEYS[1]: b"wanted"}, report
         assert "damaged-" in report.errors
+
+
+def test_a_revision_is_found_in_the_history_of_a_snapshot_in_the_directory(tmp_path, capsys):
+    with Cluster(Dqlite(), 1) as servers:
+        client, words = servers.start().members[0].client, (endpoints(servers.members), f"--dir={tmp_path}")
+        revision = client.put(b"a/1", b"first").header.revision
+        client.delete(b"a/1")
+        client.put(b"a/2", b"second")
+        client.delete(b"a/2")
+        snapshot("save", *words)
+        forget_history(client)
+        assert f"--revision {revision}" in run_restore(capsys, "--prefix=a/", "--dry-run", *words).errors
+        report = run_restore(capsys, "--prefix=a/", f"--revision={revision}", *words)
+        assert values(client) == {b"a/1": b"first"}, report
+
+
+def test_the_newer_of_the_working_directory_and_the_backups_of_the_service_is_used(tmp_path, capsys, monkeypatch):
+    service = service_backups.ServiceBackups("dqlite-py.service", (str(tmp_path / "backups"),), {})
+    monkeypatch.setattr(service_backups, "service_backups", lambda: service)
+    with Cluster(Dqlite(), 1) as servers:
+        client, server = servers.start().members[0].client, endpoints(servers.members)
+        monkeypatch.chdir(tmp_path)
+        for name, place in (("a", tmp_path), ("b", service.locations[0]), ("c", tmp_path)):
+            revision = client.put(b"a/1", name.encode()).header.revision
+            snapshot("save", f"--name={name}", f"--dir={place}", server)
+            for words in ([], [f"--revision={revision}"]):
+                client.delete(b"a/1")
+                forget_history(client)
+                report = run_restore(capsys, "--prefix=a/", server, *words)
+                assert values(client) == {b"a/1": name.encode()}, report
 
 
 @pytest.mark.long

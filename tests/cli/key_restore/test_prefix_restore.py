@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 
 import pytest
 
@@ -50,6 +51,22 @@ def test_a_concurrent_write_is_never_overwritten(cluster):
     cluster.before_commit = lambda _: cluster.put(b"k", b"concurrent")
     assert cluster.restore("--prefix=", "--replace", f"--revision={revision}").listed("kept") == ["k"]
     assert cluster.state() == {b"k": b"concurrent"}
+
+
+def test_an_interrupted_restore_names_the_arguments_that_finish_it_after_further_deletions(cluster):
+    def interrupt(_request):
+        if cluster.commits:
+            raise KeyboardInterrupt
+
+    for key in (b"a", b"b"):
+        cluster.put(key, bytes(600))
+    cluster.delete(b"a", b"b")
+    cluster.max_request_bytes, cluster.before_commit = 1024, interrupt
+    advised = re.findall(r"--revision \d+", cluster.restore("--prefix=").errors)
+    cluster.delete(b"a")
+    cluster.before_commit = lambda _: None
+    assert cluster.restore("--prefix=", *"".join(advised).split()).code == 0
+    assert b"b" in cluster.state()
 
 
 def test_a_key_above_the_request_limit_does_not_stop_the_others(cluster):
@@ -119,6 +136,11 @@ def test_a_malformed_request_writes_nothing(cluster, keys, error):
     with pytest.raises(error):
         cluster.commit(RestoreKeysRequest(keys=keys))
     assert cluster.state() == {}
+
+
+def test_a_substring_that_would_take_seconds_to_search_for_is_refused(cluster):
+    with pytest.raises(errors.RequestTooLarge):
+        list(Keyspace(cluster.call, "").scan(b"", bytes(restore.MAX_SUBSTRING_BYTES + 1)))
 
 
 def test_the_age_of_a_revision_is_a_close_lower_bound():
