@@ -31,8 +31,8 @@ def choose_address(
 
     The order of precedence is: ``given``, ``installed`` while the machine has it, k3s's
     ``node_ips``, an address of ``interface``, and detection. Detection ignores dummy interfaces and
-    container networks. The result is never one of the ``excluded`` virtual addresses. Raises
-    StartRefused if there is no address, or if the result would be a guess.
+    container networks that hold no server. The result is never one of the ``excluded`` virtual
+    addresses. Raises StartRefused if there is no address, or if the result would be a guess.
     """
     virtual = {_normalized(one) for one in excluded}
     if given:
@@ -124,6 +124,8 @@ def _routed_address(network: Network, candidates: Mapping[str, list[Address]]) -
         if ip_address(server.source).is_loopback:  # the whole cluster runs on this machine
             return server.source
         if interface := network.interface_with(server.source):
+            if interface.kind == "bridge" and not is_external(interface):  # the server is a guest of this machine
+                return server.source
             exits.append((interface.name, server.server, server.source))
     defaults = [route for route in network.routes if route.destination.endswith("/0")]
     defaults.sort(key=lambda route: (":" in route.destination, route.metric))

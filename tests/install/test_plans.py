@@ -210,6 +210,18 @@ def test_an_upgrade_starts_the_virtual_ip_only_if_its_unit_was_removed(has_unit:
         assert (f"run systemctl {verb} {VIRTUAL_IP_UNIT}" in steps) != has_unit
 
 
+@pytest.mark.parametrize(("state", "must_install"), [("activating", True), ("active", False)])
+def test_a_k3s_that_started_after_an_interruption_is_not_installed_again_without_its_flags(
+    state: str, must_install: bool, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    k3s_setup.untried_flags_file(settings.layout).write_text("--data-dir=/srv/k3s")
+    monkeypatch.setattr(inspection, "require_root", lambda: None)
+    monkeypatch.setattr(inspection, "find_unit_file", Path)
+    monkeypatch.setattr(inspection, "read_k3s", lambda **_: K3S)
+    monkeypatch.setattr(inspection, "systemctl", lambda *_: f"{state}\n")
+    assert read_facts(settings.layout, Command.INSTALL, "--k3s", *FOUNDER).k3s.must_install == must_install
+
+
 def test_an_instance_does_not_take_over_a_directory_with_other_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

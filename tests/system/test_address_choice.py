@@ -17,6 +17,7 @@ from tests.kit.requirements import NETWORK_NAMESPACES, requires
 LAN = Interface("eth0", (Address("fe80::1", 64), Address("fd00::1", 64), Address("10.0.0.1")))
 UPLINK = Interface("wwan0", (Address("198.51.100.7"),))
 DUMMY = Interface("fake", (Address("203.0.113.254", 31),), kind="dummy")
+GUESTS = Interface("virbr0", (Address("192.168.122.1"),), kind="bridge")
 INTERNAL = tuple(Interface(name, (Address("10.42.0.1"),)) for name in ("cni0", "flannel.1", "docker0", "dqlite-vip"))
 TWO = Network((LAN, UPLINK), (Route("eth0", metric=200), Route("wwan0", metric=100)))
 WITH_VIRTUAL = Network((Interface("eth0", (Address("10.0.0.100"), Address("10.0.0.1", is_secondary=True))),))
@@ -32,6 +33,8 @@ WITH_VIRTUAL = Network((Interface("eth0", (Address("10.0.0.100"), Address("10.0.
         (TWO, {"installed": "10.0.0.77"}, "10.0.0.1"),
         (TWO, {}, "198.51.100.7"),
         (Network(TWO.interfaces, TWO.routes, (ServerRoute("10.0.5.2", "10.0.0.1"),)), {}, "10.0.0.1"),
+        (Network((LAN, GUESTS), TWO.routes, (ServerRoute("192.168.122.9", "192.168.122.1"),)), {}, "192.168.122.1"),
+        (Network((LAN, GUESTS), TWO.routes), {}, "10.0.0.1"),
         (Network((DUMMY, *INTERNAL, LAN), (Route("fake"),)), {}, "10.0.0.1"),
         (Network((*INTERNAL, LAN)), {"installed": "10.9.9.9"}, "10.0.0.1"),
         (WITH_VIRTUAL, {"installed": "10.0.0.100", "excluded": ["10.0.0.100/24"]}, "10.0.0.1"),

@@ -23,7 +23,7 @@ from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.installer.virtual_ip import find_keepalived, is_virtual_ip_taken
-from dqlite_py.cli.service_unit import find_unit_file
+from dqlite_py.cli.service_unit import find_unit_file, systemctl
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, StartRefused
@@ -117,7 +117,7 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
         require_root()  # even a dry run must read k3s's files
     untried, flags = k3s_setup.untried_flags_file(layout), os.environ.get("INSTALL_K3S_EXEC", "")
     is_corrected = bool(request.flags or flags) and untried.exists() and read_text(untried) != flags
-    must_install = not has_unit or k3s_setup.script_copy(layout).exists() or is_corrected
+    must_install = not has_unit or k3s_setup.script_copy(layout).exists() or (is_corrected and not _is_k3s_ready())
     config = read_k3s(before_installer=must_install)
     retired = k3s_migration.Migration(Datastore.ETCD, config.server_directory / "db", imports=True).retired_etcd
     return K3sFacts(
@@ -128,6 +128,11 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
         has_retired_etcd=os.path.exists(retired),
         etcd_files=read_etcd_files(config),
     )
+
+
+def _is_k3s_ready() -> bool:
+    """k3s may have completed its first start after the installer was interrupted."""
+    return systemctl("show", "--property=ActiveState", "--value", K3S_UNIT).strip() == "active"
 
 
 def with_cluster(facts: Facts) -> Facts:
