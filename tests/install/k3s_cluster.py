@@ -134,11 +134,12 @@ def _wait_for_addresses(nodes: Sequence[SystemdMachine]) -> None:
     eventually(are_listed, f"the nodes {expected} are Ready", TIMEOUT_S, 1.0)
 
 
-def set_up(cluster: Cluster) -> None:
-    """Run one command on each machine. The first one prints the others."""
+def set_up(cluster: Cluster, flags: str = "") -> None:
+    """Run one command on each machine. The first one, which also gets ``flags``, prints the others."""
     cluster.prepare(cluster.machines)
     first, *others = cluster.machines
-    printed = cluster.type_section("1. Create the cluster").splitlines()[-1].strip()
+    (create,) = code_blocks(PAGE, "1. Create the cluster")
+    printed = first.check_output(without_download(f"{create.text.strip()} {flags}")).splitlines()[-1].strip()
     (documented,) = code_blocks(PAGE, "2. Join the other machines")
     token = first.check_output("cat /etc/dqlite-py/token").strip()
     assert printed == without_download(documented.text.strip()).replace("TOKEN", token)

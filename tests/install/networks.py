@@ -32,3 +32,11 @@ def connect(machine: SystemdMachine, address: str) -> None:
         ip link set eth0 up
         ip route replace default via {GATEWAY}
     """)
+
+
+def replace_hardware(machine: SystemdMachine) -> None:
+    """Lose a machine with its disk, and boot an empty one with the same name and address."""
+    address = address_of(machine)
+    cut_power(machine)
+    connect(machine, address)
+    machine.lose_disk()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import os
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
@@ -17,14 +18,17 @@ import pytest
 from dqlite_py.version import PRODUCT_VERSION
 from harness import released
 from harness.processes import eventually
+from tests.docs.pages import DOCS, code_blocks
+from tests.install import k3s_faults
 from tests.install.k3s_cluster import CONFIGMAPS, DROP_IN, TIMEOUT_S, Cluster, install_package, set_up, uninterrupted
+from tests.install.k3s_faults import VIRTUAL_IP, listed_addresses, wait_for_virtual_ip
 from tests.install.k3s_objects import (
     KINDS,
     list_objects,
     wait_for_writes,
     writing,
 )
-from tests.install.k3s_page import HEALTH, find_leader
+from tests.install.k3s_page import HEALTH, find_leader, members, type_block
 from tests.install.k3s_servers import (
     INSTALLER,
     K3S_DATA,
@@ -38,10 +42,12 @@ from tests.install.k3s_servers import (
     watch,
     without_download,
 )
-from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, package_of_checkout
+from tests.install.networks import address_of, connect, cut_power, replace_hardware
+from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, install_deb, package_of_checkout
+from tests.install.recovery_pages import SNAPSHOT, follow
 from tests.install.roots import SystemdMachine, booted
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
-from tests.install.test_recovery_pages import SNAPSHOT, follow
+from tests.kit.requirements import program
 from tests.kubernetes.api_client import ApiError
 
 pytestmark = [
@@ -51,7 +57,9 @@ pytestmark = [
     pytest.mark.requires(*K3S_NODES, *PACKAGE_TOOLS),
 ]
 
-# The settings that the previous release's guide had its readers write.
+OWN_FLAGS = ("--snapshot-schedule=@hourly", "--quota-backend-bytes=3000000000")
+SECOND_ADDRESS = "10.0.0.33"
+# The settings that the guide of 0.3.0 had its readers write.
 BY_HAND = """\
 token: the-token-of-k3s
 datastore-endpoint: https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379
@@ -145,11 +153,13 @@ def assert_quorum_is_lost(cluster: Cluster) -> None:
 def outage(cluster: Cluster) -> None:
     """Two machines lose power during writes. When they boot, everything recovers without a command."""
     survivor, *others = cluster.machines
+    addresses = {machine: address_of(machine) for machine in others}
     with writing(cluster.ledger, [survivor]):
         for machine in others:
-            machine.power_off()
+            cut_power(machine)
         assert_quorum_is_lost(cluster)
         for machine in others:
+            connect(machine, addresses[machine])
             machine.boot()
         wait_for_k3s(survivor)
 
@@ -162,7 +172,7 @@ def reset(cluster: Cluster) -> None:
     # A reset keeps only the writes that reached the survivor. After this read, it has them all.
     survivor.check_output(HEALTH)
     for machine in others:
-        machine.lose_disk()
+        replace_hardware(machine)
     assert_quorum_is_lost(cluster)
 
     follow("reset", cluster.machines)
@@ -179,24 +189,71 @@ def replacement(cluster: Cluster) -> None:
     """Replace one machine while the other two serve."""
     *others, lost = cluster.machines
     with writing(cluster.ledger, others):
-        lost.lose_disk()
+        replace_hardware(lost)
         cluster.type_section("1. Remove the old machine")
         cluster.prepare([lost])
         cluster.type_section("2. Join the new machine")
 
 
-STEPS = {step.__name__: step for step in (upgrade, failover, snapshot, rotation, rollback, outage, reset, replacement)}
+def reduction(cluster: Cluster) -> None:
+    """Reduce three servers to one, which serves throughout."""
+    survivor, *others = cluster.machines
+    with writing(cluster.ledger, [survivor]):
+        for machine in others:
+            survivor.check_output(f"kubectl drain {machine.name} --timeout 120s && kubectl delete node {machine.name}")
+            machine.check_output("k3s-uninstall.sh")
+            status = machine.run("dqlite-py status")
+            assert "service uninstall" in status.stdout + status.stderr
+            machine.check_output("dqlite-py service uninstall --data")
+            assert VIRTUAL_IP not in machine.check_output("ip address")
+    cluster.machines = [survivor]
+    assert list(members(survivor)) == [survivor.name]
+    wait_for_virtual_ip(cluster)
 
 
-def test_k3s_keeps_its_objects_through_upgrade_and_recovery(tmp_path: Path, may_build: bool) -> None:
+# The manual's commands name the first addresses, so the steps that change them come late.
+STEPS = {
+    step.__name__: step
+    for step in (
+        *(upgrade, failover, snapshot, rotation, rollback, outage, reset, replacement),
+        *(k3s_faults.power_loss, k3s_faults.late_network, k3s_faults.old_clock),
+        *(k3s_faults.new_address, k3s_faults.swapped_addresses, k3s_faults.new_addresses, reduction),
+    )
+}
+
+
+@pytest.mark.requires(program("keepalived", "keepalived", also_in=[Path("/usr/sbin")]), program("gcc", "gcc"))
+def test_k3s_keeps_its_objects_and_pods_through_each_procedure(tmp_path: Path, may_build: bool) -> None:
     names = (os.environ.get("K3S_STEPS") or ",".join(STEPS)).split(",")
     assert set(names) <= set(STEPS), f"K3S_STEPS takes a list of {', '.join(STEPS)}"
-    steps = [STEPS[name] for name in names]
+    k3s = k3s_program(build=may_build)
+    with booted(4, tmp_path) as (*servers, agent):
+        print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
+        cluster = Cluster(servers, k3s, deb_of_checkout())
+        set_up(cluster, f"--virtual-ip {VIRTUAL_IP}")
+        cluster.add_agent(agent, VIRTUAL_IP)
+        cluster.verify()
+        cluster.run(*(STEPS[name] for name in names))
+
+
+def test_two_servers_with_a_witness_tolerate_the_loss_of_any_machine(tmp_path: Path, may_build: bool) -> None:
     k3s = k3s_program(build=may_build)
     with booted(3, tmp_path) as machines:
-        print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
-        cluster = Cluster(machines, k3s, deb_of_checkout())
-        cluster.run(set_up, *steps)
+        *servers, witness = machines
+        cluster = Cluster(servers, k3s, deb_of_checkout())
+        set_up(cluster)
+        install_deb(witness, cluster.package)
+        (block,) = (block for block in code_blocks(DOCS / "witness.md") if "service install --witness" in block.text)
+        type_block(replace(block, words=(witness.name,)), machines)
+        cluster.verify()
+        for victim in machines:
+            survivors, address = [one for one in servers if one is not victim], address_of(victim)
+            with writing(cluster.ledger, survivors):
+                cut_power(victim)
+            cluster.verify_kubernetes(survivors)
+            connect(victim, address)
+            victim.boot()
+            cluster.verify()
 
 
 def assert_written_to_the_datastore(cluster: Cluster, machine: SystemdMachine) -> None:
@@ -262,22 +319,50 @@ def test_a_conversion_loses_no_write_if_it_is_interrupted_at_each_step(tmp_path:
         cluster.ledger.verify([machine])
 
 
-def test_a_cluster_of_the_previous_release_is_upgraded_by_the_package(tmp_path: Path, may_build: bool) -> None:
+def install_release(cluster: Cluster, commit: str) -> None:
+    """Install a release and k3s as its guide did, with ``OWN_FLAGS``. The last server has an explicit address."""
+    has_k3s_option = commit != released.THIRD
+    for machine in cluster.machines:
+        copy_k3s(machine, cluster.k3s, "" if has_k3s_option else BY_HAND)
+        machine.link_program()
+        use_released_program(machine, commit)
+        role = "--cluster-init" if machine is cluster.machines[0] else "--server https://10.0.0.1:2379"
+        flags = [role, TOKEN, *OWN_FLAGS, *["--k3s"] * has_k3s_option]
+        if machine is cluster.machines[-1]:
+            machine.check_output(f"ip address add {SECOND_ADDRESS}/24 dev eth0")
+            flags.append(f"--address {SECOND_ADDRESS} --tls-san {address_of(machine)}")
+        installer = "INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh"
+        machine.check_output(without_download(" ".join([installer, *flags])))
+    if not has_k3s_option:
+        for machine in cluster.machines:
+            install_k3s(machine)
+
+
+def assert_settings_are_kept(cluster: Cluster) -> None:
+    assert listed_addresses(cluster.machines[0]) == {"n1": {"10.0.0.1"}, "n2": {"10.0.0.2"}, "n3": {SECOND_ADDRESS}}
+    for machine in cluster.machines:
+        arguments = machine.check_output("cat /proc/$(systemctl show --value -p MainPID dqlite-py)/cmdline")
+        assert set(OWN_FLAGS) <= set(arguments.split("\0"))
+
+
+@pytest.mark.parametrize(("version", "commit"), [("0.3.0", released.THIRD), ("0.4.0", released.FOURTH)])
+def test_a_released_cluster_is_upgraded_in_place(tmp_path: Path, may_build: bool, version: str, commit: str) -> None:
     k3s = k3s_program(build=may_build)
     with booted(3, tmp_path) as machines:
         cluster = Cluster(machines, k3s, deb_of_checkout())
-        for machine in machines:
-            machine.link_program()
-            use_released_program(machine, released.PREVIOUS)
-            copy_k3s(machine, k3s, BY_HAND)
-            role = "--cluster-init" if machine is machines[0] else "--server https://10.0.0.1:2379"
-            machine.check_output(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role} {TOKEN}")
-        for machine in machines:
-            install_k3s(machine)
+        install_release(cluster, commit)
         cluster.verify()
-        assert {version.partition("+")[0] for version in cluster.versions()} == {"0.4.0"}
+        assert {found.partition("+")[0] for found in cluster.versions()} == {version}
+        k3s_token = (machines[0].path / K3S_DATA / "token").read_text()
+
         install_package(cluster, cluster.package)
-        assert {version.partition("+")[0] for version in cluster.versions()} == {PRODUCT_VERSION.partition("+")[0]}
-        machines[0].check_output(without_download("dqlite-py service install --k3s"))
-        assert machines[0].check_output("dqlite-py service token").endswith("::k3s:the-token-of-k3s\n")
+        assert {found.partition("+")[0] for found in cluster.versions()} == {PRODUCT_VERSION.partition("+")[0]}
+        assert_settings_are_kept(cluster)
+
+        for machine in machines:
+            machine.check_output(without_download("dqlite-py service install --k3s"))
+            assert (machine.path / K3S_DATA / "token").read_text() == k3s_token
+        if commit == released.THIRD:
+            assert machines[0].check_output("dqlite-py service token").endswith("::k3s:the-token-of-k3s\n")
+        assert_settings_are_kept(cluster)
         cluster.verify()

@@ -29,7 +29,7 @@ MAKE_TARGETS: Final = (
 # With --long, some quick tests also do more, so the quick tests run here too.
 LONG_PYTEST: Final = (
     *(sys.executable, "-m", "pytest", "--long", "--allowed-skips=tests/run/release-skips"),
-    "--ignore=tests/install/test_real_k3s.py",  # `make k3s` runs it
+    "--ignore-glob=tests/install/test_real_k3s*.py",  # `make k3s` runs them
     # Dumping the stack of a running thread can crash Python, so only a test that hangs may reach this limit.
     "--override-ini=faulthandler_timeout=1800",
 )
