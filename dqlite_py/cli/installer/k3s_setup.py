@@ -23,16 +23,18 @@ from dqlite_py.cli.installer.k3s import (
     TOKEN_VARIABLE,
     K3s,
     bootstrap_key,
+    is_true,
     secret_of,
     unit_drop_in,
 )
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of, recorded_form
-from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, PROXY_UNIT, Layout
+from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, PROXY_UNIT, Layout, Program
 from dqlite_py.cli.installer.membership import accepts_connections
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say, warn, write, write_file
+from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual_ip, virtual_ip_steps
 from dqlite_py.errors import DqliteError, StartRefused
 
@@ -79,7 +81,7 @@ def before_member(facts: Facts, local: K3sFacts, settings: Settings) -> Iterator
         if not has_data:  # the unit of an earlier run would create an empty cluster
             yield Step("remove the units of an earlier run", lambda: carry_out(remove_units(layout), is_dry_run=False))
         yield migration.save(layout)
-        yield from _drop_ins(k3s, settings, {})
+        yield from _drop_ins(k3s, settings, facts.program, {})
         yield run("systemctl", "daemon-reload")
         yield from k3s_migration.move_data(migration, settings, facts.program, k3s, has_data=has_data)
     if local.must_install:
@@ -101,7 +103,7 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
         save = partial(_save_record, settings, choices.record, state)
         yield Step("record k3s's shared settings in the datastore", save, partial(json.dumps, choices.record))
     yield save_token(k3s, layout, "" if k3s.configured_secret() else choices.secret)
-    yield from _drop_ins(k3s, settings, {**choices.inherited, "tls-san": virtual_ip})
+    yield from _drop_ins(k3s, settings, facts.program, {**choices.inherited, "tls-san": virtual_ip})
     if state.bootstrap_keys and not migration_of(facts) and not (facts.service.has_data and k3s.stored_secret()):
         yield Step("prepare k3s for the data of an existing cluster", partial(_adopt_cluster, settings, k3s))
     yield run("systemctl", "daemon-reload")
@@ -117,7 +119,7 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
 def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iterator[Step]:
     """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
     layout = settings.layout
-    yield _unit_drop_in(k3s, layout)
+    yield _unit_drop_in(k3s, layout, facts.program)
     secret = secret_of(k3s.drop_in_value("token"))
     if secret and {k3s.configured_secret(), *k3s.saved_secrets()} <= {"", secret}:  # another one may be newer
         yield save_token(k3s, layout, secret)
@@ -160,7 +162,7 @@ def save_token(k3s: K3s, layout: Layout, secret: str) -> Step:
     return Step(f"update {TOKEN_VARIABLE} in {path}", apply)
 
 
-def _drop_ins(k3s: K3s, settings: Settings, values: Mapping[str, str]) -> Iterator[Step]:
+def _drop_ins(k3s: K3s, settings: Settings, program: Program, values: Mapping[str, str]) -> Iterator[Step]:
     local = settings.local_url.replace("//localhost:", "//127.0.0.1:")
     files = (settings.layout.settings / name for name in ("ca.crt", "client.crt", "client.key"))
     datastore = zip(DATASTORE_KEYS, (f"{local},https://127.0.0.1:{PROXY_PORT}", *files), strict=True)
@@ -168,13 +170,23 @@ def _drop_ins(k3s: K3s, settings: Settings, values: Mapping[str, str]) -> Iterat
     lines += [f"{key}: {value}" for key, value in datastore]
     lines += [f"{key}{'+' * (key in _EXTENDED_LISTS)}: {json.dumps(value)}" for key, value in values.items() if value]
     yield write(k3s.drop_in, "".join(f"{line}\n" for line in lines), 0o600)
-    yield _unit_drop_in(k3s, settings.layout)
+    yield _unit_drop_in(k3s, settings.layout, program)
 
 
-def _unit_drop_in(k3s: K3s, layout: Layout) -> Step:
+def _unit_drop_in(k3s: K3s, layout: Layout, program: Program) -> Step:
     units = f"{layout.unit} {PROXY_UNIT} {ADDRESS_UNIT}.path"
-    variables = "" if k3s.environment_file else f"\n[Service]\nEnvironmentFile=-{_token_file(k3s, layout)}\n"
-    return write(unit_drop_in(layout), f"[Unit]\nWants={units}\nAfter={units}\n{variables}")
+    variables = "" if k3s.environment_file else f"EnvironmentFile=-{_token_file(k3s, layout)}\n"
+    return write(
+        unit_drop_in(layout),
+        f"[Unit]\nWants={units}\nAfter={units}\n\n[Service]\n{_node_check(k3s, program)}{variables}",
+    )
+
+
+def _node_check(k3s: K3s, program: Program) -> str:
+    if is_true(k3s.value("disable-agent")):
+        return ""
+    arguments = " ".join(map(unit_argument, (k3s.api_url, k3s.server_directory.with_name("agent"))))
+    return f"ExecStartPost=-{unit_word(program.python)} -I -m dqlite_py.cli.installer.k3s_node {arguments}\n"
 
 
 def _adopt_cluster(settings: Settings, k3s: K3s) -> None:
