@@ -40,6 +40,7 @@ WantedBy=multi-user.target
 # Debian lacks flannel's CNI plugin, which connects pods to a bridge with the node's subnet.
 FLANNEL_PLUGIN = f"""\
 #!/bin/sh
+[ "$CNI_COMMAND" != DEL ] || [ -e /run/flannel/subnet.env ] || exit 0 # the pod is from an earlier boot
 . /run/flannel/subnet.env
 exec {CNI_PLUGINS}/bridge <<END
 {{"cniVersion": "0.3.1", "name": "pods", "type": "bridge", "isDefaultGateway": true, "mtu": $FLANNEL_MTU,

@@ -148,7 +148,7 @@ def set_up(cluster: Cluster, flags: str = "") -> None:
     for machine in cluster.machines:
         assert machine.check_output(f"cat {CONFIG}") == f"{SETTINGS}secrets-encryption: true\n"
         assert machine.check_output(f"stat -c %a {DROP_IN}") == "600\n"
-        assert "10.0.0." not in machine.check_output(f"cat {DROP_IN}")
+        assert not any(address_of(one) in machine.check_output(f"cat {DROP_IN}") for one in cluster.machines)
         assert "--snapshot-schedule=" in machine.check_output("systemctl cat dqlite-py")
 
 

@@ -152,4 +152,13 @@ def swapped_addresses(cluster: Cluster) -> None:
 
 def new_addresses(cluster: Cluster) -> None:
     """Boot all servers with new addresses. They return without a command, and the agent finds the virtual IP."""
+    removals = [f"outdated address {address_of(machine)} " for machine in cluster.machines]
     _boot_with(cluster, {machine: f"10.0.0.{number}" for number, machine in enumerate(cluster.machines, 21)})
+    # Without this help, k3s returns only if it wins a race with its own network policy controller.
+    logs = [machine.path / "var/log/units/k3s.service.log" for machine in cluster.machines]
+    eventually(
+        lambda: any(text.encode() in log.read_bytes() for text, log in zip(removals, logs, strict=True)),
+        "a node is corrected",
+        TIMEOUT_S,
+        1.0,
+    )

@@ -16,6 +16,7 @@ from tests.kubernetes.api_client import ApiError
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 # Each start of a container serves another random id.
 WEB_SERVER = "/busybox cat /proc/sys/kernel/random/uuid >/index.html && exec /busybox httpd -f -h /"
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 RECORDED_ID = "run/container-id"  # a boot deletes it
 
 
@@ -23,10 +24,12 @@ def deploy(nodes: Sequence[SystemdMachine], name: str) -> None:
     """Create a Deployment with one pod for each node. The first node must be a server."""
     selector = {"matchLabels": {"app": name}}
     apart = {"labelSelector": selector, "topologyKey": "kubernetes.io/hostname"}
+    # The scheduler would also use a lost node, until Kubernetes notices the loss.
+    named = [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node.name]}]} for node in nodes]
     command = ["/busybox", "sh", "-c", WEB_SERVER]
     pod = {
         "containers": [{"name": "web", "image": IMAGE, "imagePullPolicy": "Never", "command": command}],
-        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}},
+        "affinity": {"podAntiAffinity": {REQUIRED: [apart]}, "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": named}}},
         "terminationGracePeriodSeconds": 0,
     }
     template = {"metadata": {"labels": {"app": name}}, "spec": pod}
