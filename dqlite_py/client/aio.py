@@ -182,7 +182,7 @@ class AsyncCursor(CursorState):
                     async for values in runs:
                         batch.pending.add(values)
                 except BaseException as error:
-                    if isinstance(error, Exception) or batch.owns_transaction:  # else a cancellation need not wait
+                    if isinstance(error, Exception) or batch.affects_transaction:  # else a cancellation need not wait
                         async with lock:
                             await batch.fail(error)
                     raise

@@ -25,8 +25,9 @@ ITERATING: Final[ContextVar[tuple[Batch, ...]]] = ContextVar("iterating", defaul
 class Batch:
     """The parameter sets of one ``executemany`` that have not run yet, and the result of the others.
 
-    ``run`` executes chunks of sets. If ``is_atomic``, no transaction is open, and either all sets are
-    committed or none. ``owns_transaction`` says that the batch has begun a transaction for that purpose.
+    ``run`` executes chunks of sets, and ``begins`` says whether it begins a transaction. If ``is_atomic``,
+    no transaction is open, and either all sets are committed or none.
+    ``owns_transaction`` says that the batch has begun a transaction for that purpose.
     """
 
     def __init__(
@@ -35,14 +36,20 @@ class Batch:
         analysis: Analysis,
         run: Callable[[Sequence[sql_pb2.Statement]], Awaitable[ResultSet]],
         *,
+        begins: bool,
         is_atomic: bool = False,
     ) -> None:
         self.session, self.owns_transaction = session, False
         self.pending = ChunkEncoder(analysis)
-        self._run, self._is_atomic = run, is_atomic
+        self._run, self._begins, self._is_atomic = run, begins, is_atomic
         self._results: list[ResultSet] = []
         self._failure: BaseException | None = None  # the iterator may have caught it
         self._has_ended = False  # a task that the iterator has started may outlive the batch
+
+    @property
+    def affects_transaction(self) -> bool:
+        """Whether a transaction must not be committed if the batch stops now."""
+        return self.owns_transaction or (self.pending.has_sets and not (self._has_ended or self._is_atomic))
 
     @contextmanager
     def iterating(self) -> Iterator[None]:
@@ -93,16 +100,33 @@ class Batch:
         total.rowcount = max(-1, sum(result.rowcount for result in self._results))
         return total
 
-    async def fail(self, error: BaseException) -> None:
-        """End the batch after an error of its iterator or of a parameter.
+    async def fail(self, error: BaseException, *, is_between_sets: bool = False) -> None:
+        """End the batch after an error of its iterator or of a parameter, or after an interruption.
 
-        As in ``sqlite3``, the earlier sets take effect, unless the batch is atomic or was interrupted.
+        As in ``sqlite3``, the earlier sets take effect, unless the batch is atomic. If an interruption
+        prevents that, because it has left a set half encoded or because they fail, the transaction is lost.
         """
         try:
-            if isinstance(error, Exception) and not self._is_atomic:
+            if self._is_atomic:
+                return
+            if isinstance(error, Exception):
                 await self._run_pending(is_last=True)
+            elif not is_between_sets:
+                self._lose_sets()
+            else:
+                try:
+                    await self._run_pending(is_last=True)
+                except exceptions.Error:  # the caller raises the interruption, which an error must not replace
+                    self._lose_sets()
         finally:
             await self._end()
+
+    def _lose_sets(self) -> None:
+        """Keep the program from committing its transaction without the pending sets."""
+        if self._begins:
+            self.session.lose_transaction()
+        else:
+            self.session.abort()
 
     async def _end(self) -> None:
         must_roll_back = self.owns_transaction and not self.session.closed
@@ -111,7 +135,7 @@ class Batch:
             await self.session.rollback()
 
     def abandon(self) -> None:
-        """End the batch without waiting. A transaction that it still owns is then lost."""
-        if self.owns_transaction:
+        """End the batch without waiting. A transaction that it still owns, or that lacks its sets, is then lost."""
+        if self.affects_transaction:
             self.session.abort()
         self._has_ended, self.owns_transaction = True, False

@@ -41,8 +41,6 @@ class Sqlite3Emulation:
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.commits_on_release = True
-        # Whether a schema change begins a transaction under IMMEDIATE.
-        self.ddl_begins_transaction = False
         self.is_iterating = False  # execute_many is waiting for its iterator, which may use the connection
         level = session.settings.isolation_level
         self.set_mode(level, autocommit=session.settings.autocommit or level is None)
@@ -74,7 +72,10 @@ class Sqlite3Emulation:
             self.set_mode(self.isolation_level or "DEFERRED", autocommit=bool(value))
 
     def _auto_begin(self, analysis: Analysis) -> AutoBegin | None:
-        """Return how a statement begins a transaction if none is open, or None if it does not."""
+        """Return how a statement begins a transaction if none is open, or None if it does not.
+
+        Unless the statement ``is_plain_write``, the session treats that transaction as an early one.
+        """
         verb, level = analysis.verb, self.isolation_level
         if verb in DML_VERBS:
             return AutoBegin.IF_IT_COMPILES if level == "DEFERRED" else AutoBegin.ALWAYS
@@ -83,7 +84,7 @@ class Sqlite3Emulation:
         elif analysis.pragma is not None and self.session.session_state.stores(analysis.pragma):
             begins = False
         elif level == "IMMEDIATE":
-            begins = analysis.is_query or self.ddl_begins_transaction
+            begins = analysis.is_query
         else:
             begins = level == "SERIALIZABLE" and not analysis.is_query
         return AutoBegin.ALWAYS if begins else None
@@ -136,8 +137,9 @@ class Sqlite3Emulation:
                     add(values)
                     self.is_iterating = True
         except BaseException as error:
-            self.is_iterating = False
-            await batch.fail(error)
+            # Only with an iterator of its own can the program know which sets were taken.
+            is_between_sets, self.is_iterating = self.is_iterating and not isinstance(runs, Sequence), False
+            await batch.fail(error, is_between_sets=is_between_sets)
             raise
         self.is_iterating = False
         return await batch.finish()
@@ -162,7 +164,8 @@ class Sqlite3Emulation:
                 await self._require_compiles(analysis)
             return await self._run_sets(analysis, begin, chunks)
 
-        return Batch(self.session, analysis, run, is_atomic=begin is None and not self.session.in_transaction)
+        is_atomic = begin is None and not self.session.in_transaction
+        return Batch(self.session, analysis, run, begins=begin is not None, is_atomic=is_atomic)
 
     async def _run_sets(
         self, analysis: Analysis, begin: AutoBegin | None, chunks: Sequence[sql_pb2.Statement]

@@ -11,7 +11,6 @@ from typing import Any, Final, Self
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error
 from django.db.backends.sqlite3 import base
-from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
 from dqlite_py.client import Connection, Cursor, TransactionLost
@@ -20,8 +19,7 @@ from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
 
-# The driver's isolation level for each of Django's transaction modes. In a deferred transaction,
-# SQLite refuses a write if the data read before has changed; the driver calls that SERIALIZABLE.
+# The driver's isolation level for each of Django's transaction modes, while the program has turned autocommit off.
 ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
 
 
@@ -66,7 +64,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 f"invalid transaction_mode {requested!r} in OPTIONS: use one of {', '.join(ISOLATION_LEVEL_BY_MODE)}"
             )
         self.transaction_mode = mode
-        self._begin = f"BEGIN {requested}".rstrip()  # shown in Django's query log
+        self._begin = f"BEGIN {requested}".rstrip()
         self.init_commands = str(options.pop("init_command", "")).split(";")
         for name in ("user", "password"):
             if settings[name.upper()]:
@@ -83,7 +81,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Open a connection in autocommit mode, and run the ``init_command`` statements on it."""
         connection: dqlite_py.client.Connection = dqlite_py.client.connect(**conn_params)
         connection.emulation.commits_on_release = False  # a savepoint belongs to its atomic block
-        connection.emulation.ddl_begins_transaction = True
+        connection.session.policy = connection.session.policy._replace(inner_savepoint_requests_write_lock=True)
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection
@@ -112,13 +110,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self.connection.isolation_level = None if autocommit else ISOLATION_LEVEL_BY_MODE[self.transaction_mode]
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Enter Django's outermost atomic block by turning autocommit off, without sending BEGIN.
-
-        By default the transaction then begins with the first write, so a block that only reads does
-        not hold the write lock.
-        """
-        with debug_transaction(self, self._begin):
-            self._set_autocommit(False)
+        """Send BEGIN, and leave no transaction behind if that is interrupted, because Django would not end it."""
+        was_open = self.connection.in_transaction
+        try:
+            self.cursor().execute(self._begin)
+        except BaseException:
+            if self.connection.in_transaction and not (was_open or self.connection.closed):
+                self._rollback()
+            raise
 
     def _savepoint_rollback(self, sid: str) -> None:
         with _deferring_loss():
@@ -140,16 +139,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
         except BaseException:
             self._rollback()
             raise
-
-    def disable_constraint_checking(self) -> bool:
-        """Disable foreign keys, except inside an atomic block.
-
-        Return whether they are now disabled.
-        """
-        if not self.in_atomic_block:
-            return bool(super().disable_constraint_checking())
-        with self.cursor() as cursor:
-            return not cursor.execute("PRAGMA foreign_keys").fetchone()[0]
 
 
 class FormatStyleCursor(Cursor):

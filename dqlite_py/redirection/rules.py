@@ -5,7 +5,6 @@ The reference is CPython's ``Modules/_sqlite/cursor.c`` and ``connection.c``.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
@@ -25,14 +24,11 @@ from dqlite_py.session.statements import ParameterValues, encode_statement, requ
 from dqlite_py.session.states import State
 from dqlite_py.session.transaction import ReadSet
 from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze
-from dqlite_py.sqltext.lexer import COMMENT
 
 LEGACY: Final = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL
 DEFAULT_BUSY_TIMEOUT_MS: Final = 5000
 _LEVELS: Final = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 _LOCKING_LEVELS: Final = ("IMMEDIATE", "EXCLUSIVE")
-# sqlite3 recognizes a write only by its first keyword, so neither after WITH nor after a semicolon.
-_DML: Final = re.compile(rf"(?>[ \t\f\n\r]|{COMMENT})*+(?:insert|update|delete|replace)", re.DOTALL | re.IGNORECASE)
 _FETCH_ROWS: Final = 1000
 
 
@@ -132,14 +128,14 @@ class Sqlite3Rules(Sqlite3Emulation):
             rows = await self._execute_and_begin(analysis, values)
         else:
             rows = await self._execute_alone(analysis, values, consistency)
-        if not _DML.match(sql):
+        if not analysis.is_plain_write:
             rows.rowcount = -1
         rows.last_insert_rowid = self.session.session_state.state.last_insert_rowid
         return rows
 
     def _begins_transaction(self, analysis: Analysis) -> bool:
         is_implicit = self.mode == LEGACY and self.level is not None
-        return is_implicit and not self.session.in_transaction and _DML.match(analysis.sql) is not None
+        return is_implicit and not self.session.in_transaction and analysis.is_plain_write
 
     async def _execute_alone(
         self, analysis: Analysis, values: ParameterValues = (), consistency: str | None = None
@@ -254,7 +250,7 @@ class Sqlite3Rules(Sqlite3Emulation):
         finally:
             self._held_results = outer
         rows.close()  # sqlite3 discards the rows of RETURNING
-        if not _DML.match(sql):
+        if not analyze(sql).is_plain_write:
             rows.rowcount = -1
         return rows
 
@@ -272,7 +268,7 @@ class Sqlite3Rules(Sqlite3Emulation):
                 return await self._run_sets(analysis, None, chunks)
             return ResultSet(rowcount=sum([await self._commit_each(analysis, chunk.parameters) for chunk in chunks]))
 
-        return Batch(self.session, analysis, run)
+        return Batch(self.session, analysis, run, begins=self._begins_transaction(analysis))
 
     async def _commit_each(self, analysis: Analysis, sets: Sequence[Any]) -> int:
         """Commit parameter sets until one fails, and return the number of changed rows.

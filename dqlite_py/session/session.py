@@ -51,6 +51,8 @@ class Policy(NamedTuple):
     caches_queries: bool = True  # the cache saves only the work of a network transport
     # If false, an outermost SAVEPOINT is like a plain BEGIN, whose first write can fail with a conflict.
     savepoint_takes_write_lock: bool = True
+    # If true, a SAVEPOINT after a plain BEGIN takes the write lock if it can, so that later writes cannot conflict.
+    inner_savepoint_requests_write_lock: bool = False
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
@@ -100,7 +102,9 @@ class Session:
         self.state = _IDLE
         self._transaction: Transaction | None = None
         self._commit_failure: exceptions.Error | None = None  # for COMMIT_FAILED
-        # The open savepoints, if the leader does not know them yet or one has begun the transaction.
+        # The transaction has begun implicitly, and sqlite3 would have none outside of its savepoints.
+        self._is_early = False
+        # The open savepoints, if the leader does not know them yet, one has begun the transaction, or that is early.
         self._savepoints: list[str] = []
         self._began_with_savepoint = False
 
@@ -118,6 +122,11 @@ class Session:
     def in_transaction(self) -> bool:
         """Whether a transaction is open, or is lost and awaits its rollback."""
         return self._transaction is not None
+
+    @property
+    def _in_sqlite_transaction(self) -> bool:
+        """Whether the same statements would have left a transaction open on a file."""
+        return self._transaction is not None and (not self._is_early or bool(self._savepoints))
 
     @property
     def has_usable_transaction(self) -> bool:
@@ -195,6 +204,12 @@ class Session:
             self._transaction.abort()
             self._follow_transaction()
 
+    def lose_transaction(self) -> None:
+        """Like ``abort``, but if the transaction has not begun yet, the program must roll back all the same."""
+        if self.state is _IDLE:
+            self._move(Event.BEGIN, DeferredTransaction(self.servers, self.settings.database))
+        self.abort()
+
     def leave_behind(self) -> None:
         """In a forked child, lose a snapshot, which stays with the parent. A write finds that out by itself."""
         if self.state is _READING:
@@ -252,7 +267,7 @@ class Session:
         if self.temporary_tables.hold_id:
             await self.guarded(self.temporary_tables.keep_alive())
         if analysis.pragma is not None and self.session_state.stores(analysis.pragma):
-            return self.session_state.run_pragma(analysis.pragma, in_transaction=self.in_transaction)
+            return self.session_state.run_pragma(analysis.pragma, in_transaction=self._in_sqlite_transaction)
         if not analysis.is_query:
             self.session_state.require_writable(analysis.verb)
         elif self.state is _READING or (self.state is _IDLE and begin is None):
@@ -482,8 +497,11 @@ class Session:
     async def begin(self, *, takes_write_lock: bool) -> None:
         """Begin a transaction: on the leader, or else without contacting a server."""
         self.require_usable()
-        if self.in_transaction:
+        if self._in_sqlite_transaction:
             raise exceptions.generic_sqlite_error("cannot start a transaction within a transaction")
+        self._is_early = False
+        if self.state is _WRITING:  # the early transaction becomes the program's own
+            return
         # Only the leader can check the reads that were tracked before the BEGIN.
         if takes_write_lock or self.queries.reads:
             await self.guarded(self._lock(None))
@@ -507,7 +525,7 @@ class Session:
     ) -> None:
         """Run a SAVEPOINT outside a transaction. Unless it ``is_nested`` in an implicit one, its release commits."""
         await self.begin(takes_write_lock=is_nested or self.policy.savepoint_takes_write_lock)
-        self._began_with_savepoint = not is_nested
+        self._began_with_savepoint, self._is_early = not is_nested, is_nested
         await self._run_savepoint(control, statement)
 
     async def _run_savepoint(self, control: TransactionControl, statement: sql_pb2.Statement) -> None:
@@ -516,8 +534,19 @@ class Session:
             await self._in_transaction(analyze(statement.sql), [statement])
         elif control.verb != "SAVEPOINT" and control.savepoint_key not in self._savepoints:
             raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
-        if self.state is _READING or self._began_with_savepoint:
+        elif control.verb == "SAVEPOINT" and self.policy.inner_savepoint_requests_write_lock:
+            await self._try_on_leader(statement)
+        if self.state is _READING or self._began_with_savepoint or self._is_early:
             control.update_savepoints(self._savepoints)
+
+    async def _try_on_leader(self, savepoint: sql_pb2.Statement) -> None:
+        """Take the write lock and open a savepoint. If the leader refuses the lock, continue on the snapshot."""
+        try:
+            await self._in_transaction(analyze(savepoint.sql), [savepoint])
+        except exceptions.OperationalError as error:
+            is_conflict = exceptions.is_locked(error) or error.sqlite_errorcode == SQLITE_BUSY_SNAPSHOT
+            if self.state is not _READING or not (is_conflict or exceptions.is_permission_denied(error)):
+                raise
 
     def _is_outermost(self, name: str) -> bool:
         """Return whether the savepoint ``name`` has begun the transaction. As in SQLite, the newest one counts."""
@@ -601,13 +630,17 @@ class Session:
     ) -> sql_pb2.Result:
         """Run a statement in the transaction on the leader, which is begun if necessary, and update the counters."""
         total = sql_pb2.Result()
+        stays_early = not analysis.is_plain_write or (self.state is _WRITING and bool(self._savepoints))
         for chunk in chunks:
             try:
                 result = await self._run_chunk(chunk, self._uses_temporary(analysis), begin)
             except exceptions.Error as error:
                 self.temporary_tables.are_lost |= error.reason_code == sql_pb2.TEMPORARY_LOST
                 self.session_state.record_failure(analysis.verb, error)
+                has_compiled = error.sqlite_errorcode != SQLITE_ERROR or error.counters is not None
+                self._is_early &= stays_early or not has_compiled
                 raise
+            self._is_early &= stays_early
             self.session_state.record_result(analysis.verb, result)
             if len(chunks) == 1:
                 return result
@@ -679,7 +712,7 @@ class Session:
 
     async def _lock(self, first: Request | None, *, is_tentative: bool = False) -> ClientTransaction:
         """Begin a transaction on the leader, and send ``first`` with it."""
-        self._savepoints, self._began_with_savepoint = [], False
+        self._savepoints, self._began_with_savepoint, self._is_early = [], False, first is not None
         begin = self._begin_message(self.queries.reads)
         begin.implicit, begin.pipelined = is_tentative, self.settings.pipelined
         transaction = await self._writer.begin(begin, first)

@@ -86,7 +86,7 @@ class SessionState:
         elif name != "foreign_keys" or not in_transaction:  # a no-op in a transaction
             setattr(self.state, name, pragma.is_on)
             self.has_foreign_keys_pragma |= name == "foreign_keys"
-            self._changed = in_transaction
+            self._changed = True
         return ResultSet()
 
     def set_pragmas(self, values: dict[str, bool | None]) -> None:

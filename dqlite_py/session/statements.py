@@ -55,6 +55,11 @@ class ChunkEncoder:
         self._full: list[sql_pb2.Statement] = []
         self._last, self._size_bytes = encode_statement(analysis), 0
 
+    @property
+    def has_sets(self) -> bool:
+        """Whether a set was added since the last ``take``."""
+        return bool(self._last.parameters)
+
     def add(self, values: ParameterValues) -> None:
         """Encode one parameter set. If that fails, the earlier sets remain."""
         sets = self._last.parameters

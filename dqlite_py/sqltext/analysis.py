@@ -33,6 +33,9 @@ _MAX_TOKENS: Final = 9  # one more than the longest pragma or transaction contro
 _WORD_OR_CHARACTER: Final = rf"([A-Za-z]++(?!{IDENTIFIER_CHARACTER})|.?)"
 _FIRST_WORD: Final = re.compile(EMPTY_STATEMENTS + _WORD_OR_CHARACTER, re.DOTALL)
 _NEXT_WORD: Final = re.compile(SPACES_AND_COMMENTS + _WORD_OR_CHARACTER, re.DOTALL)
+_PLAIN_WRITE: Final = re.compile(
+    rf"(?>[ \t\f\n\r]|{COMMENT})*+(?:insert|update|delete|replace)", re.DOTALL | re.IGNORECASE
+)
 _FLAT: Final = rf"""[^()'"`\[/-]++|{QUOTED}|{COMMENT}|[/-]"""
 _OUTER_PARENTHESIS: Final = re.compile(rf"(?>{_FLAT})*+([()])", re.DOTALL)
 # This skips pairs that contain no other, which is far faster than counting them.
@@ -97,6 +100,14 @@ class Analysis:
         if self.first_word == "PRAGMA":
             return self.pragma is None or not self.pragma.writes
         return self.verb in READ_VERBS
+
+    @_computed_once
+    def is_plain_write(self) -> bool:
+        """Whether Python's ``sqlite3`` begins a transaction for the statement, and reports its ``rowcount``.
+
+        It recognizes a write only by its first keyword, so neither after WITH nor after a semicolon.
+        """
+        return _PLAIN_WRITE.match(self.sql) is not None
 
     @_computed_once
     def is_single(self) -> bool:

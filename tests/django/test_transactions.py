@@ -9,9 +9,8 @@ import pytest
 
 from tests.kit.requirements import require_module
 
-django = require_module("django")
+require_module("django")
 
-from django.conf import settings  # noqa: E402
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.db import IntegrityError, OperationalError, connections, transaction  # noqa: E402
 from django.db.utils import ConnectionHandler  # noqa: E402
@@ -20,24 +19,21 @@ from django.test.utils import CaptureQueriesContext  # noqa: E402
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
 from dqlite_py.session.transaction import ClientTransaction  # noqa: E402
 from harness.processes import free_ports  # noqa: E402
-from tests.kit.fakes.sql import FakeSql  # noqa: E402
-
-SHOP = {"ENGINE": "dqlite_py.django", "NAME": "shop"}
+from tests.kit.django_settings import SHOP, configure  # noqa: E402
+from tests.kit.single_member import SingleMember  # noqa: E402
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[FakeSql]:
-    with FakeSql() as fake:
-        yield fake
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SingleMember]:
+    with SingleMember(tmp_path_factory.mktemp("member")) as member:
+        yield member
 
 
 @pytest.fixture
-def shop(servers: FakeSql) -> Iterator[Any]:
-    if not settings.configured:
-        settings.configure(DATABASES={"default": SHOP, "other": SHOP})
-        django.setup()
+def shop(servers: SingleMember) -> Iterator[Any]:
+    configure()
     for name in ("default", "other"):
-        connections[name].settings_dict["HOST"] = servers.address
+        connections[name].settings_dict["HOST"] = servers.http_url.removeprefix("http://")
     with connections["default"].cursor() as cursor:
         cursor.execute("DROP TABLE IF EXISTS item")
         cursor.execute("CREATE TABLE item (name UNIQUE, stock)")
@@ -119,11 +115,27 @@ def test_a_schema_is_undone_with_its_block(shop: Any, monkeypatch: pytest.Monkey
     assert shop.introspection.table_names() == ["item"]
 
 
-def test_a_read_only_block_does_not_block_writers(shop: Any) -> None:
+def test_read_only_blocks_keep_their_snapshot_and_do_not_block_writers(shop: Any) -> None:
     with transaction.atomic():
         assert names(shop) == []
         put(connections["other"], "lamp")
-        assert names(shop) == ["lamp"]
+        assert names(shop) == []
+        with transaction.atomic():
+            assert names(shop) == []
+    assert names(shop) == ["lamp"]
+
+
+def test_a_nested_block_that_reads_and_then_writes_makes_other_writers_wait(shop: Any) -> None:
+    connections["other"].cursor().execute("PRAGMA busy_timeout = 0")
+    with transaction.atomic():
+        assert shop.introspection.table_names() == ["item"]
+        put(connections["other"], "desk")
+        with transaction.atomic():
+            assert names(shop) == ["desk"]
+            with pytest.raises(OperationalError, match="database is locked"):
+                put(connections["other"], "lamp")
+            put(shop, "chair")
+    assert names(shop) == ["chair", "desk"]
 
 
 def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:

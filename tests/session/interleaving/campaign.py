@@ -12,7 +12,9 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from tests.session.interleaving import adapter_grammar
 from tests.session.interleaving.accepted import Accepted
+from tests.session.interleaving.adapter_comparison import AdapterRun
 from tests.session.interleaving.comparison import INTERFACES, Run, Tally, program_of
 from tests.session.interleaving.interfaces import Product
 from tests.session.interleaving.steps import CLUSTER_KINDS, Difference, Program, Settings
@@ -40,7 +42,7 @@ class Finding:
 def find_difference(product, program, tally):
     """Run a program, and return its first difference or None. An unexpected exception is a difference too."""
     try:
-        Run(product, program, tally).compare()
+        (AdapterRun if program.interface in adapter_grammar.ADAPTERS else Run)(product, program, tally).compare()
     except Difference as difference:
         return Finding(program, difference.with_traceback(None))
     except Exception as error:

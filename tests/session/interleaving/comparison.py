@@ -11,6 +11,7 @@ from pathlib import Path
 
 import dqlite_py
 from tests.client.programs.contents import contents
+from tests.session.interleaving import adapter_grammar
 from tests.session.interleaving.accepted import Accepted
 from tests.session.interleaving.grammar import PYTHON_FEATURES, SEARCH_WORDS, generate
 from tests.session.interleaving.interfaces import REDIRECTED_DATABASE
@@ -39,6 +40,8 @@ _DATABASE_NUMBERS = count()
 
 
 def program_of(seed, interface):
+    if interface in adapter_grammar.ADAPTERS:
+        return adapter_grammar.generate(seed, interface)
     return generate(seed, interface, frozenset(UNSUPPORTED_FEATURES[interface]))
 
 

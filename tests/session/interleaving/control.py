@@ -1,6 +1,6 @@
-"""The control of the comparison: a search for the known faults of release 0.3.0.
+"""The control of the comparison: a search for the known faults of releases 0.3.0 and 0.4.0.
 
-The test runs this module with that release on the module path. For each fault it runs the first
+The test runs this module with a release on the module path. For each fault it runs the first
 generated programs that have the fault's features. The patterns only attribute a difference to a
 fault: they must match a shrunk program, in which every step is needed.
 """
@@ -11,7 +11,7 @@ import json
 import re
 import sys
 import tempfile
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 
 import dqlite_py
@@ -19,7 +19,8 @@ from tests.session.interleaving.campaign import find_difference, shrink
 from tests.session.interleaving.comparison import Tally, program_of
 from tests.session.interleaving.interfaces import Product
 
-PROGRAMS_PER_FAULT = 40
+PROGRAMS_PER_FAULT, MAX_SEEDS = 40, 20_000
+_BOTH_DEFERRED = r"(level=(None|'DEFERRED').*){2}"
 # The interface, the features, a pattern for the difference, and patterns for the program.
 FAULTS = {
     "autocommit=False opens no transaction": ("redirected", "", "^in_transaction", "level='ALWAYS'"),
@@ -50,16 +51,31 @@ FAULTS = {
     ".read ignores a pragma in a large file": ("shell", "files", r"^contents at: c. script \(large.*rows of pet"),
     ".read garbles text after one bad byte": ("shell", "files", r"^contents at: c. script \(latin-1.*Ã"),
 }
+ADAPTER_FAULTS = {  # of 0.4.0
+    "a migration deletes child rows": (
+        *("sqlalchemy", "ddl migrate", "^(rows at: c. read|contents)"),
+        r"(c.): Settings\(level='SERIALIZABLE'.*\1 ddl[^\n]*\n\1 pragma PRAGMA foreign_keys = OFF\n\1 migrate",
+    ),
+    "foreign_keys is ignored after a query": (
+        *("sqlite3", "migrate", "^(rows|contents)"),
+        r"(c.): Settings\(level='IMMEDIATE'.*\1 read[^\n]*\n\1 pragma PRAGMA foreign_keys = OFF",
+    ),
+    "atomic() has no snapshot": ("django", "", "^rows at: c. read", _BOTH_DEFERRED, r"(c.) begin\n\1 read.*\1 read"),
+    "a nested read-only block conflicts": ("django", "", "^conflict without a cause at: c. begin.*517", _BOTH_DEFERRED),
+    "Ctrl-C in executemany drops rows": ("sqlite3", "many", "^(rows|contents)", r"many \(KeyboardInterrupt"),
+}
 
 
 def search(product, interface, features, symptom, *causes):
     """Return the first shrunk program that shows a fault, or None."""
 
-    def shows_fault(finding):
-        texts = [(symptom, finding.difference), *((cause, finding.program) for cause in causes)]
-        return all(re.search(pattern, str(text), re.DOTALL) for pattern, text in texts)
+    def has_causes(program):
+        return all(re.search(cause, str(program), re.DOTALL) for cause in causes)
 
-    programs = (program_of(seed, interface) for seed in count())
+    def shows_fault(finding):
+        return re.search(symptom, str(finding.difference), re.DOTALL) and has_causes(finding.program)
+
+    programs = filter(has_causes, (program_of(seed, interface) for seed in range(MAX_SEEDS)))
     for program in islice((one for one in programs if one.features >= {*features.split()}), PROGRAMS_PER_FAULT):
         finding = find_difference(product, program, Tally())
         if finding and shows_fault(finding) and shows_fault(finding := shrink(product, finding)):
@@ -70,8 +86,8 @@ def search(product, interface, features, symptom, *causes):
 def main(names):
     print(dqlite_py.__file__)
     with tempfile.TemporaryDirectory() as directory, Product.started(Path(directory)) as product:
-        for name in names or FAULTS:
-            print(json.dumps([name, search(product, *FAULTS[name])]), flush=True)
+        for name in names:
+            print(json.dumps([name, search(product, *(FAULTS | ADAPTER_FAULTS)[name])]), flush=True)
 
 
 if __name__ == "__main__":

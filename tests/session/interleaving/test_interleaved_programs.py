@@ -15,8 +15,10 @@ import pytest
 
 from harness import REPOSITORY, released
 from harness.processes import run
+from tests.session.interleaving.adapter_grammar import ADAPTERS
 from tests.session.interleaving.campaign import Campaign
 from tests.session.interleaving.comparison import INTERFACES
+from tests.session.interleaving.control import ADAPTER_FAULTS, FAULTS
 from tests.session.interleaving.interfaces import Product
 
 pytestmark = pytest.mark.process
@@ -49,27 +51,37 @@ def test_interleaved_programs_match_sqlite3(product):
 
 @pytest.mark.long
 def test_many_interleaved_programs_match_sqlite3(product):
-    campaign = Campaign(product)
+    campaign, adapters = Campaign(product), Campaign(product)
     end_s = time.monotonic() + 60 * float(os.environ.get("PROGRAM_MINUTES", "5"))
     first_seed = int(os.environ.get("PROGRAM_SEED", "100"))
     for seed in count(first_seed):
         campaign.run(seed)
+        adapters.run(seed, ADAPTERS)
         if time.monotonic() > end_s:
             break
     print(f"seeds {first_seed} to {seed}")
+    print(adapters.summary())
     require_no_difference(campaign)
+    assert not adapters.groups, adapters.report()
 
 
 @pytest.mark.long
-def test_the_comparison_finds_the_known_faults_of_a_release():
-    source = released.source(released.THIRD)
-    environment = {**os.environ, **released.environment(released.THIRD), "KIT_STARTS": "whole"}
+@pytest.mark.parametrize(
+    ("release", "faults", "minimum"),
+    [(released.THIRD, FAULTS, MIN_KNOWN_FAULTS), (released.FOURTH, ADAPTER_FAULTS, len(ADAPTER_FAULTS))],
+    ids=["0.3.0", "0.4.0"],
+)
+def test_the_comparison_finds_the_known_faults_of_a_release(release, faults, minimum):
+    source = released.source(release)
+    environment = {**os.environ, **released.environment(release), "KIT_STARTS": "whole"}
     environment["PYTHONPATH"] += f"{os.pathsep}{REPOSITORY}"
-    done = run([sys.executable, "-m", "tests.session.interleaving.control"], CONTROL_TIMEOUT_S, env=environment)
+    done = run(
+        [sys.executable, "-m", "tests.session.interleaving.control", *faults], CONTROL_TIMEOUT_S, env=environment
+    )
     assert done.returncode == 0, done.stderr
     package, *lines = done.stdout.splitlines()
     assert package.startswith(str(source))
     programs = dict(map(json.loads, lines))
     for fault, program in programs.items():
         print(f"\n{fault}:\n{program or 'not found'}")
-    assert len(set(filter(None, programs.values()))) >= MIN_KNOWN_FAULTS
+    assert len(set(filter(None, programs.values()))) >= minimum
