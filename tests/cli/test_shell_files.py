@@ -101,7 +101,7 @@ def random_statements(chance: Random, filler_rows: int) -> list[str]:
     return [statement for group in groups for statement in group]
 
 
-def state_in_sqlite(path: Path, statements: list[str]) -> list[list[tuple]] | None:
+def state_in_sqlite(path: Path | str, statements: list[str]) -> list[list[tuple]] | None:
     """Return the state after the statements, or None if one fails or a transaction stays open."""
     with closing(sqlite3.connect(path, isolation_level=None)) as model:
         model.executescript(f"PRAGMA synchronous=OFF; {SCHEMA} PRAGMA foreign_keys=ON;")
@@ -126,8 +126,8 @@ def test_a_file_has_the_result_of_sqlite_or_changes_nothing(shell, tmp_path, see
         at = chance.randrange(len(statements))
         kept = statements[at].encode()[: chance.randrange(1, len(statements[at].encode()) - 1)]
         content = "".join(f"{statement}\n" for statement in statements[:at]).encode() + kept
-        # A cut after a comment or in a query is as harmless as one between two statements.
-        if not kept.rstrip().endswith(b"*/") and b"*/ SELECT" not in kept:
+        complete = [*statements[:at], kept.decode(errors="ignore")]
+        if state_in_sqlite(":memory:", complete) is None:
             assert "line " in read(shell, tmp_path, content), kept
             assert state(shell.connection) == before, kept
     expected = state_in_sqlite(tmp_path / "model.db", statements)
@@ -197,17 +197,19 @@ def test_deferring_foreign_keys_commits_no_orphan(shell, tmp_path, script):
         ("DELETE FROM team WHERE name = 'red'", True),
         ("SELECT * FROM note", True),
         ("CREATE TRIGGER t AFTER DELETE ON note BEGIN SELECT 1; END", True),
-        ("DELETE FROM team WHERE id = 1", False),
-        ("DROP TABLE player", False),
-        ("UPDATE note SET text = 'all'", False),
-        ("UPDATE note SET text = (SELECT name FROM team WHERE id = 1)\n", False),
-        ("INSERT INTO note (text) SELECT name FROM team\n", False),
-        ("DELETE FROM team\n", False),
+        ("DELETE FROM team WHERE id = 1", True),
+        ("DROP TABLE player", True),
+        ("UPDATE note SET text = 'all'", True),
+        ("UPDATE note SET text = (SELECT name FROM team WHERE id = 1)\n", True),
+        ("INSERT INTO note (text) SELECT name FROM team\n", True),
+        ("DELETE FROM team\n", True),
         ("CREATE TRIGGER t AFTER DELETE ON note BEGIN\nSELECT 1;\n", False),
-        ("/* the end\n", False),
+        ("/* the end\n", True),
+        ("INSERT INTO note VALUES (2, 'the end\n", False),
+        ("BEGIN; DELETE FROM team", False),
         (".read other.sql\n", False),
         ("\0\0\0\0", False),
-        ("PRAGMA change_log=ON;", False),
+        ("PRAGMA change_log=ON;", True),
     ],
 )
 def test_the_end_of_a_file_is_accepted_or_refused_with_its_line(shell, tmp_path, last, is_accepted):
@@ -270,6 +272,18 @@ def test_an_import_joins_the_open_transaction_and_undoes_only_itself(shell, tmp_
     assert connection.execute("SELECT id FROM note").fetchall() == [(1,)]
     connection.rollback()
     assert connection.execute("SELECT id FROM note").fetchall() == []
+
+
+def test_a_failure_after_the_change_log_pragma_says_what_is_committed(shell, tmp_path):
+    script = "INSERT INTO note VALUES (1, 1);\nPRAGMA change_log=ON;\nBEGIN; DELETE FROM note; COMMIT;\nSELEC;"
+    assert "line 2 were committed" in read(shell, tmp_path, script)
+    assert shell.connection.execute("SELECT id FROM note").fetchall() == [(1,)]
+
+
+def test_an_import_keeps_different_cells_different(shell, tmp_path):
+    (path := tmp_path / "nodes.csv").write_text("version,price\n1.30,1.30\n1.3,2.00\n1.10,1.30\n")
+    import_csv(shell, str(path), "node")
+    assert shell.connection.execute("SELECT * FROM node").fetchall() == [("1.30", 1.3), ("1.3", 2.0), ("1.10", 1.3)]
 
 
 def test_an_interrupted_file_changes_nothing(shell, tmp_path, monkeypatch):

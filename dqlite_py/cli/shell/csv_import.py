@@ -117,6 +117,8 @@ def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
             elif numbers.ambiguous and Form.TEXT not in numbers.examples:
                 number, text = numbers.ambiguous
                 sheet.notes.append(f"{name!r} stays text, because {text} in line {number} is ambiguous")
+            elif numbers.merged and Form.TEXT not in numbers.examples and numbers.sql_type(sheet.separator) == "TEXT":
+                sheet.notes.append(f"{name!r} stays text, because {' and '.join(numbers.merged)} would be one number")
             sheet.column_types.append(declared[name.lower()] if columns else numbers.sql_type(sheet.separator))
     except InvalidInput as error:
         raise click.ClickException(f"{path}: {error}") from None

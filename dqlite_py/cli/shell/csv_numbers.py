@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 MAX_REAL_DIGITS: Final = 15  # a float preserves this many
+MAX_REMEMBERED_NUMBERS: Final = 10_000  # of one column
 
 
 class Form(Enum):
@@ -43,6 +44,7 @@ _PATTERNS: Final = {
 }
 _ANY_FORM: Final = re.compile("|".join(f"(?P<{form.name}>{pattern})" for form, pattern in _PATTERNS.items()))
 _DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_OR_THOUSANDS})
+_PLAIN_NUMBERS: Final = _DOUBTFUL_POINTS | {Form.INTEGER, Form.POINT}
 _COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
 
 
@@ -68,7 +70,9 @@ class ColumnNumbers:
     def __init__(self) -> None:
         self.examples: dict[Form, Example] = {}
         self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
+        self.merged: tuple[str, str] | None = None  # two cells that are the same number, such as 1.3 and 1.30
         self._loses_text_as_real = False
+        self._cell_by_number: dict[float, str] = {}
 
     def add(self, line_number: int, cell: str) -> None:
         """Record a cell of the column."""
@@ -78,6 +82,15 @@ class ColumnNumbers:
                 self.examples[form] = Example(line_number, cell)
             if form is not Form.TEXT and (len(cell) > MAX_REAL_DIGITS or cell[0] == "+"):
                 self._loses_text_as_real |= cell[0] == "+" or sum(map(str.isdigit, cell)) > MAX_REAL_DIGITS
+            if form in _PLAIN_NUMBERS and self.merged is None and not self._loses_text_as_real:
+                self._compare_with_earlier(cell)
+
+    def _compare_with_earlier(self, cell: str) -> None:
+        known = self._cell_by_number
+        if (earlier := known.get(number := float(cell), cell)) != cell:
+            self.merged = earlier, cell
+        elif len(known) < MAX_REMEMBERED_NUMBERS:
+            known[number] = cell
 
     def sql_type(self, separator: str) -> str:
         """Return INTEGER or REAL if that type preserves every value of the column, and else TEXT."""
@@ -86,10 +99,8 @@ class ColumnNumbers:
             return "TEXT"
         if forms <= {Form.INTEGER, Form.LONG_INTEGER}:
             return "INTEGER"
-        is_real = forms <= {Form.INTEGER, Form.POINT, *_DOUBTFUL_POINTS} or (
-            separator == ";" and forms <= {Form.INTEGER, *_COMMAS}
-        )
-        return "REAL" if is_real and not self._loses_text_as_real else "TEXT"
+        is_real = forms <= _PLAIN_NUMBERS or (separator == ";" and forms <= {Form.INTEGER, *_COMMAS})
+        return "REAL" if is_real and not (self._loses_text_as_real or self.merged) else "TEXT"
 
 
 def find_ambiguous_numbers(columns: Sequence[ColumnNumbers], separator: str) -> None:

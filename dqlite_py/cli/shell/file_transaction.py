@@ -25,6 +25,7 @@ class FileTransaction:
         self.savepoint = f"file_{uuid.uuid4().hex}"  # no savepoint of the file can shadow it
         self.failed_lines = ""  # such as "line 7", for the message about an error of the driver
         self.is_committing = False
+        self.subject = "The file"  # in messages: the part that is not committed yet
         self._has_begun = False
 
     def begin(self) -> None:
@@ -39,6 +40,15 @@ class FileTransaction:
         if self._has_begun:
             self._connection.execute(f"RELEASE {self.savepoint}" if self.is_nested else "COMMIT")
 
+    def commit_and_run(self, sql: str, line_number: int) -> None:
+        """Commit the file so far, and run a statement that cannot be part of a transaction."""
+        self.commit()
+        if self._has_begun:
+            self._has_begun, self.subject = False, f"The statements before line {line_number} were committed. The rest"
+        self._connection.execute(sql)
+        self.is_committing = False
+        self.subject = f"The statements up to the pragma in line {line_number} were committed. The rest"
+
     def roll_back(self) -> str:
         """Undo the file's changes, and return a sentence that describes the outcome to the user."""
         if not self.is_nested:
@@ -50,7 +60,7 @@ class FileTransaction:
             except Error:  # an interruption, a failover or ON CONFLICT ROLLBACK has ended it
                 remedy = ": enter ROLLBACK" if self._connection.in_transaction else ""
                 return f"The file changed nothing, and the open transaction was aborted{remedy}"
-        return "The file changed nothing"
+        return f"{self.subject} changed nothing"
 
 
 @contextmanager
@@ -70,7 +80,9 @@ def apply_atomically(connection: Connection, path: str) -> Iterator[FileTransact
         state.set_pragmas(pragmas)
         is_unknown = transaction.is_committing and isinstance(error, OutcomeUnknown | KeyboardInterrupt)
         if is_unknown:
-            outcome = "The file was applied either completely or not at all: check before you run it again"
+            outcome = (
+                f"{transaction.subject} was applied either completely or not at all: check before you run it again"
+            )
         if isinstance(error, InvalidInput):
             raise OperationalError(f"{path}, {error}. {outcome}") from None
         if isinstance(error, Error):

@@ -56,12 +56,12 @@ class SingleStatement(str):
     """A string that the SQL shell treats as exactly one SQL statement, never as a dot command."""
 
 
-def split_input(lines: Iterable[str], *, refuses_truncation: bool = False) -> Iterator[tuple[int, str]]:
+def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Split input lines into dot commands and SQL statements, and yield each with its line number.
 
     ``lines`` may contain the marker INPUT_PAUSE, which means that no more input is available yet.
-    The marker is yielded unchanged. Raises InvalidInput for a null character, and with
-    ``refuses_truncation`` if the input seems to end inside a statement or comment.
+    The marker is yielded unchanged. Raises InvalidInput for a null character. The last statement
+    needs no semicolon; SQLite refuses it if it is incomplete.
 
     The input's own line ends become LF, as in the sqlite3 shell. Any other carriage return in a
     string is data, and is kept.
@@ -78,37 +78,12 @@ def split_input(lines: Iterable[str], *, refuses_truncation: bool = False) -> It
             yield number, SingleStatement(line)
         else:
             yield from splitter.feed(number, line)
-    last = list(splitter.take())
-    if refuses_truncation and (splitter.closer or (last and _may_be_truncated(last[0][1]))):
-        raise InvalidInput(
-            last[0][0] if last else number,
-            "the file ends inside a statement or comment. If it is not truncated, end it with a semicolon or */",
-        )
-    yield from last
+    yield from splitter.take()
 
 
 def _is_one_insert(line: str) -> bool:
     """Return whether a line is exactly one INSERT. This is the fast path for the rows of a dump."""
     return line.startswith("INSERT ") and line.endswith(";\n") and sqltext.statement_end(line) == len(line) - 1
-
-
-def _may_be_truncated(last: str) -> bool:
-    """Return whether a file's last statement, which has no semicolon, must be refused.
-
-    People omit the last semicolon, so the statement is accepted unless a cut could have changed what
-    it writes: its last name or number may be incomplete, or its WHERE clause may be missing.
-    """
-    verb, tokens = sqltext.analyze(last).verb, [token.upper() for token in sqltext.token_texts(last)]
-    if verb in {"SELECT", "COMMIT", "VACUUM"} or (verb == "CREATE" and tokens[-2:] == [";", "END"]):
-        return False
-    if not last.rstrip(" \t").endswith("\n") and not tokens[-1].endswith((")", "'")):
-        return True
-    depth, lacks_where = 0, False
-    for token in tokens:
-        depth += (token == "(") - (token == ")")  # noqa: S105
-        if depth == 0 and token in {"UPDATE", "FROM", "WHERE"}:
-            lacks_where = token != "WHERE"  # noqa: S105
-    return lacks_where and verb in sqltext.DML_VERBS
 
 
 class _Splitter:

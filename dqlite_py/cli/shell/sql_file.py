@@ -28,8 +28,8 @@ DRY_RUN_CHARACTERS: Final = 256 << 10  # of the file's start, before --create cr
 def run_sql_file(shell: SqlShell, path: str) -> None:
     """Run an SQL file, inside the open transaction if there is one. Rows of queries are discarded.
 
-    Raises ClickException or an error of the driver if the file fails or is truncated. It has then
-    changed nothing, unless the error is OutcomeUnknown.
+    Raises ClickException or an error of the driver if the file fails or is incomplete. It has then
+    changed nothing after its last ``PRAGMA change_log``, unless the error is OutcomeUnknown.
     """
     encoding = detect_file_encoding(path)
     with open(path, "rb") as file:
@@ -53,7 +53,7 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
 
 def _statements(file: BinaryIO, encoding: str) -> Iterator[tuple[int, str]]:
     """Yield the statements of a file with their line numbers. Raises InvalidInput."""
-    for number, text in split_input(read_file_lines(file, encoding), refuses_truncation=True):
+    for number, text in split_input(read_file_lines(file, encoding)):
         if not isinstance(text, SingleStatement):
             raise InvalidInput(number, ".read does not run dot commands: pass this file on standard input")
         yield number, text
@@ -103,8 +103,11 @@ class _FileRunner:
                 self._connection.session.session_state.set_pragmas({pragma.name: pragma.is_on})
         elif pragma and sets == "defer_foreign_keys":
             self._set_deferral(is_on=pragma.is_on)
+        elif sets == "change_log" and not (self._savepoints or self._transaction.is_nested):
+            self._transaction.commit_and_run(item, self._begin_line)
+            self._is_deferring = self._has_unchecked_writes = self._must_keep_deferring = False
         else:
-            # PRAGMA change_log and the indexes of etcd's keys cannot be part of a transaction,
+            # The indexes of etcd's keys cannot be part of a transaction,
             # and a file's only write needs none, except that INSERT OR FAIL can stop halfway.
             if is_last and not (self._connection.in_transaction or analysis.verb in sqltext.DML_VERBS):
                 self._transaction.is_committing = True
