@@ -81,7 +81,7 @@ class Sqlite3Emulation:
             return AutoBegin.IF_IT_COMPILES if level == "DEFERRED" else AutoBegin.ALWAYS
         if verb in CONTROL_VERBS:
             begins = level == "IMMEDIATE" if verb == "BEGIN" else verb == "SAVEPOINT" and not self.commits_on_release
-        elif analysis.pragma is not None and self.session.session_state.stores(analysis.pragma):
+        elif (pragma := analysis.pragma) and (pragma.is_deferral or self.session.session_state.stores(pragma)):
             begins = False
         elif level == "IMMEDIATE":
             begins = analysis.is_query

@@ -34,6 +34,7 @@ class Error(sqlite3.Error):
     error in the statement, or -1 if unknown.
     """
 
+    position = 0  # of the failed statement in its request
     sqlite_errorcode: int | None  # type: ignore[assignment]
     sqlite_errorname: str | None  # type: ignore[assignment]
     reason_code: Reason.ValueType = Reason.NO_REASON  # a session acts on this, never on the message
@@ -154,6 +155,7 @@ def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     if error.code in {sqlite3.SQLITE_BUSY_SNAPSHOT, sqlite3.SQLITE_ABORT_ROLLBACK}:
         kind = TransactionLost
     converted = kind(error.message, error.code, error.name, error.offset).with_reason(reason_of(error))
+    converted.position = error.statement
     if error.HasField("counters"):
         converted.counters = error.counters.last_insert_rowid, error.counters.changes, error.counters.total_changes
     return converted

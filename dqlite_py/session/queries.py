@@ -89,6 +89,9 @@ class QueryRunner:
         route = _Route.SNAPSHOT if self._functions.apply_to_all_statements else self._routes.get(key, _Route.READ)
         if route is not _Route.SNAPSHOT:
             response, stream = await self._send(request, key, route)
+            if self._state.defers_keys and analysis.verb == "SELECT" and not response.HasField("error"):
+                # A query of a table is a transaction, whose end resets the pragma.
+                self._state.defers_keys = response.HasField("tables") and not response.tables.names
             if callbacks is None or response.needs_no_callbacks:
                 self._record(response, level)
                 if stream is None and self._caches:

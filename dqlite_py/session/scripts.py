@@ -75,7 +75,9 @@ class ScriptRunner:
             await self._in_order(parts)
             return
         for sets_connection, group in groupby(parts, lambda part: part.verb == "PRAGMA" and part.is_query):
-            await (self._in_order if sets_connection else self._atomically)(list(group))
+            statements = list(group)
+            only_defers = all(one.pragma is not None and one.pragma.is_deferral for one in statements)
+            await (self._in_order if sets_connection or only_defers else self._atomically)(statements)
 
     async def run_each(self, script: str) -> None:
         """Run the statements of a script as SQLite does: outside a transaction, each commits by itself."""

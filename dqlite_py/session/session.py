@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import copy
 from enum import Enum, auto
-from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_ERROR, SQLITE_TOOBIG
+from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_ERROR, SQLITE_FULL, SQLITE_TOOBIG
 from typing import Any, Final, NamedTuple, TypeVar
 
 from dqlite_py.pb import sql_pb2
@@ -21,20 +21,23 @@ from dqlite_py.session.functions import ConnectionFunctions
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.queries import QueryRunner
 from dqlite_py.session.rows import ResultSet, to_result_set
-from dqlite_py.session.session_state import SessionState
+from dqlite_py.session.session_state import SessionState, warn_of_ignored_pragma
 from dqlite_py.session.settings import Consistency, Settings
 from dqlite_py.session.statements import ParameterValues, encode_statement, require_control
 from dqlite_py.session.states import TRANSITIONS, Event, State
 from dqlite_py.session.temporary_tables import TemporaryTables
 from dqlite_py.session.transaction import MAX_REPLAYS, ClientTransaction, ReadSet, Request
 from dqlite_py.session.writes import Writer
-from dqlite_py.sqltext import CONTROL_VERBS, Analysis, TransactionControl, analyze
+from dqlite_py.sqltext import CONTROL_VERBS, Analysis, Pragma, TransactionControl, analyze
 
 T = TypeVar("T")
 Transaction = ClientTransaction | DeferredTransaction
 
 # Looking up a member of an enumeration is slow in Python 3.11.
 _IDLE, _READING, _WRITING = State.IDLE, State.READING, State.WRITING
+# The size of a whole request may cause these errors, whichever statement reports them.
+WHOLE_REQUEST_CODES: Final = frozenset((SQLITE_FULL, SQLITE_TOOBIG))
+_DEFER_KEYS: Final = sql_pb2.Statement(sql="PRAGMA defer_foreign_keys = ON")
 _ALREADY_ABORTED_REASON: Final = "an earlier error or interruption ended it"
 
 
@@ -56,6 +59,7 @@ class Policy(NamedTuple):
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
+    tolerated_pragmas: frozenset[str] = frozenset()  # servers refuse to turn them on, but the session only warns
     max_buffered_bytes: int | None = None  # of a result; the rest is streamed, or decoded as it is fetched
     # Runs a query outside a transaction without a server, or returns None.
     read_directly: Callable[[Session, Analysis, ParameterValues, Consistency], ResultSet | None] | None = None
@@ -97,7 +101,7 @@ class Session:
         )
         self._writer = Writer(servers, settings.database, state, self.temporary_tables, self.queries, keys)
         self._writer.uses_keys = policy.uses_idempotency_keys
-        self.committed_version = 0  # of the database, after the latest ``commit`` on the leader
+        self.committed_version = 0  # of the database, after the latest commit on the leader
         # Only ``_move`` assigns these two.
         self.state = _IDLE
         self._transaction: Transaction | None = None
@@ -110,6 +114,8 @@ class Session:
 
     # --- the state --------------------------------------------------------------------------------
     def _move(self, event: Event, transaction: Transaction | None) -> None:
+        if transaction is None and self._transaction is not None:
+            self.session_state.defers_keys = False
         # One assignment, so that a signal handler cannot interrupt it halfway.
         self.state, self._transaction = TRANSITIONS[self.state][event], transaction
 
@@ -231,7 +237,7 @@ class Session:
     ) -> ResultSet:
         """Run one statement with one set of parameters, and return its result. See ``run``."""
         analysis = analyze(sql)
-        if analysis.is_query and self.state is _IDLE and begin is None:
+        if analysis.is_query and self.state is _IDLE and begin is None and not self.session_state.defers_keys:
             if self.temporary_tables.hold_id:
                 await self.temporary_tables.keep_alive()
             if not (self.temporary_tables.hold_id and self._uses_temporary(analysis)):
@@ -266,10 +272,11 @@ class Session:
             self.require_usable()
         if self.temporary_tables.hold_id:
             await self.guarded(self.temporary_tables.keep_alive())
-        if analysis.pragma is not None and self.session_state.stores(analysis.pragma):
-            return self.session_state.run_pragma(analysis.pragma, in_transaction=self._in_sqlite_transaction)
+        if (pragma := analysis.pragma) is not None and (rows := self._run_local_pragma(pragma)) is not None:
+            return rows
         if not analysis.is_query:
-            self.session_state.require_writable(analysis.verb)
+            if pragma is None or not pragma.is_deferral:
+                self.session_state.require_writable(analysis.verb)
         elif self.state is _READING or (self.state is _IDLE and begin is None):
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             if (rows := await self.guarded(self._query(analysis, chunks[0], level))) is not None:
@@ -280,6 +287,17 @@ class Session:
         else:
             result = await self.guarded(self._in_transaction(analysis, chunks, begin))
         return to_result_set(result, analysis.verb, is_lazy=self.policy.max_buffered_bytes is not None)
+
+    def _run_local_pragma(self, pragma: Pragma) -> ResultSet | None:
+        """Run a pragma, or return None if it needs a server. Warn if it has no effect."""
+        if self.session_state.stores(pragma):
+            return self.session_state.run_pragma(pragma, in_transaction=self._in_sqlite_transaction)
+        if pragma.is_deferral and self.state is not _WRITING:
+            return self.session_state.run_deferral(pragma)
+        is_tolerated = pragma.name in self.policy.tolerated_pragmas and pragma.is_on
+        if is_tolerated or pragma.is_ignored:
+            warn_of_ignored_pragma(pragma.name)
+        return ResultSet() if is_tolerated else None
 
     async def _query(self, analysis: Analysis, statement: sql_pb2.Statement, level: Consistency) -> ResultSet | None:
         """Run a query without the write lock. Return None if only a transaction on the leader can run it."""
@@ -351,7 +369,7 @@ class Session:
         analyses = [analyze(statement.sql) for statement in statements]
         try:
             if self._fit_one_request(analyses):
-                return await self._commit_in_one_request(analyses, statements)
+                return (await self._commit_in_one_request(analyses, statements)).results
         except exceptions.TransactionLost as error:
             if error.sqlite_errorcode != SQLITE_BUSY_SNAPSHOT:
                 raise
@@ -365,6 +383,37 @@ class Session:
         except exceptions.Error:
             self.session_state.restore_snapshot(before)
             raise
+
+    async def commit_batch(
+        self, statements: Sequence[sql_pb2.Statement], *, each: bool = False, is_atomic: bool = False
+    ) -> list[sql_pb2.Result | exceptions.Error]:
+        """Commit statements in one request, and return the outcome of each that has run.
+
+        The session must have no transaction, functions or temporary objects. With ``each``, the leader
+        continues after most errors. If an error undoes the request, it is raised with its ``position``. But
+        unless the batch ``is_atomic``, a first statement that fails has the effects of autocommit mode, and
+        its error is the only outcome.
+        """
+        self.require_usable()
+        analyses = [analyze(statement.sql) for statement in statements]
+        try:
+            if is_atomic or not self.session_state.defers_keys:
+                response = await self._commit_in_one_request(analyses, statements, each=each)
+                failures = _failures(response)
+                return [failures.get(position, result) for position, result in enumerate(response.results)]
+        except exceptions.Error as error:
+            is_first = len(statements) == 1 or not (error.position or error.sqlite_errorcode in WHOLE_REQUEST_CODES)
+            if is_atomic or not is_first or exceptions.is_locked(error):
+                raise
+            if not _may_keep_changes(error):
+                self.session_state.record_failure(analyses[0].verb, error)
+                return [error]
+        try:
+            return [await self._commit_interactively(analyses[0], statements[:1])]
+        except exceptions.Error as error:
+            if isinstance(error, exceptions.TransactionLost | exceptions.OutcomeUnknown) or exceptions.is_locked(error):
+                raise
+            return [error]
 
     async def write_blob(self, chunks: Iterable[Request.WriteBlob], *, begins: bool) -> None:
         """Write chunks of data into a blob. Outside a transaction they are committed together, unless it ``begins``."""
@@ -413,31 +462,40 @@ class Session:
         return self.temporary_tables.may_be_used_by(analysis, transaction)
 
     def _fit_one_request(self, analyses: Sequence[Analysis]) -> bool:
-        needs_callbacks = self.functions.apply_to_all_statements and not _sets_change_log(analyses)
+        needs_stream = self.functions.apply_to_all_statements or self.session_state.defers_keys
+        needs_stream = needs_stream and not _sets_change_log(analyses)
         checks_reads = self.queries.tracks_reads and self.queries.reads  # only a transaction does that
-        return not (needs_callbacks or checks_reads or any(map(self._uses_temporary, analyses)))
+        return not (needs_stream or checks_reads or any(map(self._uses_temporary, analyses)))
 
     async def _commit_in_one_request(
-        self, analyses: Sequence[Analysis], statements: Sequence[sql_pb2.Statement]
-    ) -> Sequence[sql_pb2.Result]:
+        self, analyses: Sequence[Analysis], statements: Sequence[sql_pb2.Statement], *, each: bool = False
+    ) -> sql_pb2.ExecuteResponse:
         callbacks = self.functions.callbacks
         if callbacks is not None and _sets_change_log(analyses):
             callbacks = None
-        results = await self._writer.commit_statements(statements, callbacks)
-        for analysis, result in zip(analyses, results, strict=True):
-            self.session_state.record_result(analysis.verb, result)
-        return results
+        response = await self._writer.commit_statements(statements, callbacks, each=each)
+        self.committed_version, failures = response.version, _failures(response) if each else {}
+        for position, (analysis, result) in enumerate(zip(analyses, response.results, strict=True)):
+            if position in failures:
+                self.session_state.record_failure(analysis.verb, failures[position])
+            else:
+                self.session_state.record_result(analysis.verb, result)
+        return response
 
     async def _commit_alone(self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
         """Run one statement as its own transaction, in a single request if that can run it."""
         try:
             if len(chunks) == 1 and not analysis.is_query and self._fit_one_request([analysis]):
-                return (await self._commit_in_one_request([analysis], chunks))[0]
+                return (await self._commit_in_one_request([analysis], chunks)).results[0]
         except exceptions.Error as error:
             needs_transaction = error.sqlite_errorcode in {SQLITE_TOOBIG, SQLITE_BUSY_SNAPSHOT}
             if not (needs_transaction or (_may_keep_changes(error) and len(chunks[0].parameters) <= 1)):
                 self.session_state.record_failure(analysis.verb, error)
                 raise
+        return await self._commit_interactively(analysis, chunks)
+
+    async def _commit_interactively(self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
+        """Run one statement in an interactive transaction of its own."""
         runs_once = len(chunks) == 1 and len(chunks[0].parameters) <= 1
         result = sql_pb2.Result()
 
@@ -688,6 +746,8 @@ class Session:
         If the transaction is lost meanwhile, for example in a leader change, it is replayed, including
         this request.
         """
+        if self.session_state.defers_keys:
+            await self._defer_keys_on_leader()
         if isinstance(transaction := self._transaction, ClientTransaction):
             await transaction.send(request)
         elif transaction is None:
@@ -703,6 +763,15 @@ class Session:
                     raise
                 transaction = await self._replay(transaction)
         return result
+
+    async def _defer_keys_on_leader(self) -> None:
+        """Pass ``defer_foreign_keys`` on to the transaction on the leader, which is begun if necessary."""
+        try:
+            self.session_state.defers_keys = False
+            await self._run_chunk(_DEFER_KEYS, False, None)
+        except BaseException:
+            self.session_state.defers_keys = True
+            raise
 
     def _begin_message(self, reads: ReadSet) -> Request.Begin:
         state = self.session_state.state
@@ -763,6 +832,10 @@ class Session:
                 await replayed.require_reads_current()
                 return replayed
         raise exceptions.transaction_lost_error(f"it was aborted again in each of {MAX_REPLAYS} replays")
+
+
+def _failures(response: sql_pb2.ExecuteResponse) -> dict[int, exceptions.Error]:
+    return {error.statement: exceptions.from_statement_error(error) for error in response.refused}
 
 
 def _sets_change_log(analyses: Sequence[Analysis]) -> bool:

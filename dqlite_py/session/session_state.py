@@ -7,13 +7,17 @@ pragmas therefore survive a failover, and setting one needs no server.
 
 from __future__ import annotations
 
+import logging
 import math
+from functools import cache
 from sqlite3 import SQLITE_READONLY
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import Error, IntegrityError, OperationalError
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.sqltext import DML_VERBS, Analysis, Pragma
+
+log = logging.getLogger(__name__)
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
 CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
@@ -32,6 +36,12 @@ def last_change_count(result: sql_pb2.Result) -> int:
     return result.changes if result.HasField("changes") else result.rows_affected
 
 
+@cache
+def warn_of_ignored_pragma(name: str) -> None:
+    """Log a warning, once in a process: many programs set their pragmas for each of many connections."""
+    log.warning("dqlite-py: PRAGMA %s has no effect, because all clients share the servers' setting", name)
+
+
 class SessionState:
     """The pragmas and change counters that SQLite would store for one connection."""
 
@@ -40,6 +50,7 @@ class SessionState:
         self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
         self.own_commit_version = 0  # the database's version after this connection's latest commit
         self.query_only = False
+        self.defers_keys = False  # PRAGMA defer_foreign_keys, until a transaction on the leader takes it over
         self.has_foreign_keys_pragma = False  # whether a pragma has replaced the initial setting
         self.is_read_only = False  # mode=ro, which no pragma can lift
         self._changed = False  # whether the open transaction's leader has an outdated state
@@ -87,6 +98,13 @@ class SessionState:
             setattr(self.state, name, pragma.is_on)
             self.has_foreign_keys_pragma |= name == "foreign_keys"
             self._changed = True
+        return ResultSet()
+
+    def run_deferral(self, pragma: Pragma) -> ResultSet:
+        """Set or read ``defer_foreign_keys`` while no transaction is open on the leader."""
+        if pragma.value is None:
+            return _single_value(pragma.name, self.defers_keys)
+        self.defers_keys = pragma.is_on
         return ResultSet()
 
     def set_pragmas(self, values: dict[str, bool | None]) -> None:

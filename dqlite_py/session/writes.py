@@ -42,9 +42,9 @@ class Writer:
         self._state, self._temporary_tables, self._queries, self._keys = state, temporary_tables, queries, keys
 
     async def commit_statements(
-        self, statements: Sequence[sql_pb2.Statement], callbacks: sql_pb2.Callbacks | None
-    ) -> Sequence[sql_pb2.Result]:
-        """Run statements as one transaction in one request, and return their results.
+        self, statements: Sequence[sql_pb2.Statement], callbacks: sql_pb2.Callbacks | None, *, each: bool = False
+    ) -> sql_pb2.ExecuteResponse:
+        """Run statements as one transaction in one request, and return its response. ``each`` is its field.
 
         After any error but OutcomeUnknown, nothing has taken effect. The error is
         SQLITE_BUSY_SNAPSHOT if a statement may need ``callbacks``.
@@ -52,7 +52,11 @@ class Writer:
 
         async def write(key: str) -> Any:
             request = sql_pb2.ExecuteRequest(
-                database=self._database, statements=statements, idempotency_key=key, connection=self._state.state
+                database=self._database,
+                statements=statements,
+                idempotency_key=key,
+                connection=self._state.state,
+                each=each,
             )
             if callbacks is not None:
                 request.callbacks.CopyFrom(callbacks)
@@ -76,7 +80,7 @@ class Writer:
         self._keys.observe_database_version(response.version)
         if response.HasField("previous_version"):
             self._state.record_own_version_advance(response.previous_version, response.version)
-        return response.results
+        return response
 
     def begin(self, begin: Request.Begin, first: Request | None) -> Awaitable[ClientTransaction]:
         """Begin a transaction on the leader. ``first`` is sent together with ``begin``, to save a round trip."""

@@ -11,6 +11,20 @@ from dqlite_py.sqltext.lexer import NUMBER, fold_case, is_name, unquote
 # The pragmas that change a database. All other pragmas read a value or configure a connection.
 _WRITE_WITH_VALUE: Final = frozenset(("user_version", "application_id", "change_log"))
 _ALWAYS_WRITE: Final = frozenset(("defer_foreign_keys", "incremental_vacuum", "optimize"))
+# Setting these pragmas has no effect, because clients share the server's connections. Each has the values
+# that are in effect anyway. As in SQLite, those of the first table return the current value.
+REPORTING_PRAGMAS: Final[dict[str, tuple[str, ...]]] = {
+    "analysis_limit": ("0",), "busy_timeout": (), "hard_heap_limit": (), "journal_mode": ("wal",),
+    "journal_size_limit": ("-1",), "locking_mode": ("normal",), "max_page_count": (), "mmap_size": ("0",),
+    "secure_delete": ("0",), "soft_heap_limit": (), "threads": ("0",), "wal_autocheckpoint": ("0",),
+}  # fmt: skip
+IGNORED_PRAGMAS: Final[dict[str, tuple[str, ...]]] = {
+    "auto_vacuum": ("2", "incremental"), "automatic_index": ("1",), "cache_size": (), "cache_spill": (),
+    "cell_size_check": ("0",), "checkpoint_fullfsync": ("0",), "default_cache_size": (), "encoding": ("utf-8", "utf8"),
+    "fullfsync": ("0",), "page_size": (), "read_uncommitted": ("0",), "synchronous": ("1", "normal"),
+    "temp_store": ("1", "file"),
+}  # fmt: skip
+_BOOLEAN_WORDS: Final = {"on": "1", "yes": "1", "true": "1", "off": "0", "no": "0", "false": "0"}
 _NUMBER: Final = re.compile(NUMBER)
 _LEADING_INTEGER: Final = re.compile(r"0[xX](?=[0-9a-fA-F])0*([0-9a-fA-F]{0,9})|([-+]?)0*([0-9]{0,11})")
 
@@ -26,6 +40,20 @@ class Pragma(NamedTuple):
     def writes(self) -> bool:
         """Whether the pragma changes the database, or needs a write transaction."""
         return self.name in _ALWAYS_WRITE or (self.name in _WRITE_WITH_VALUE and self.value is not None)
+
+    @property
+    def is_ignored(self) -> bool:
+        """Whether servers accept the pragma, although they keep another value."""
+        in_effect = IGNORED_PRAGMAS.get(self.name, REPORTING_PRAGMAS.get(self.name))
+        if in_effect is None or self.value is None or not self.is_on_main:
+            return False
+        value = fold_case(self.value)
+        return _BOOLEAN_WORDS.get(value, value) not in in_effect
+
+    @property
+    def is_deferral(self) -> bool:
+        """Whether the pragma sets or reads ``defer_foreign_keys``."""
+        return self.name == "defer_foreign_keys" and self.schema in {None, "main", "temp"}
 
     @property
     def is_on_main(self) -> bool:

@@ -17,6 +17,7 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.writers import is_private
+from dqlite_py.sqltext.pragmas import IGNORED_PRAGMAS, REPORTING_PRAGMAS
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX, is_server_object
 from dqlite_py.user_sql import django_functions
 from dqlite_py.user_sql.change_log import RETENTION_QUERY, ChangeLog
@@ -89,22 +90,6 @@ _DEFINITIONS: Final = (
 )  # fmt: skip
 
 
-# Tuning pragmas have no effect, because the operator tunes the server. As in SQLite, those in the
-# first set return the current value, and those in the second return nothing.
-_REPORTING_PRAGMAS: Final = frozenset(
-    (
-        "analysis_limit", "busy_timeout", "hard_heap_limit", "journal_mode", "locking_mode",
-        "journal_size_limit", "max_page_count", "secure_delete", "soft_heap_limit", "threads",
-        "mmap_size", "wal_autocheckpoint",
-    )
-)  # fmt: skip
-_IGNORED_PRAGMAS: Final = frozenset(
-    (
-        "auto_vacuum", "automatic_index", "cache_size", "cache_spill", "cell_size_check",
-        "checkpoint_fullfsync", "default_cache_size", "encoding", "fullfsync", "page_size",
-        "read_uncommitted", "synchronous", "temp_store",
-    )
-)  # fmt: skip
 # Pragmas that cannot be changed, with their values on every server. Restating one is accepted.
 _FIXED_PRAGMAS: Final = {
     "case_sensitive_like": False, "count_changes": False, "empty_result_callbacks": False,
@@ -114,7 +99,7 @@ _FIXED_PRAGMAS: Final = {
 # The pragmas that only report something when they have no value.
 _READABLE_PRAGMAS: Final = frozenset(
     (
-        *_REPORTING_PRAGMAS, *_IGNORED_PRAGMAS, *_FIXED_PRAGMAS, *_CONNECTION_PRAGMAS, "collation_list",
+        *REPORTING_PRAGMAS, *IGNORED_PRAGMAS, *_FIXED_PRAGMAS, *_CONNECTION_PRAGMAS, "collation_list",
         "compile_options", "data_version", "freelist_count", "function_list", "module_list", "page_count",
         "pragma_list", "query_only", "schema_version", "temp_store_directory",
     )
@@ -148,12 +133,12 @@ def rewrite_for_replication(sql: str, *, is_legacy_client: bool = False) -> str:
     name = pragma.name
     if pragma.value is None or name == "wal_checkpoint":
         return _PRAGMA_SUBSTITUTES.get(name, sql)
-    if name in _REPORTING_PRAGMAS:
+    if name in REPORTING_PRAGMAS:
         return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
     is_restated = _FIXED_PRAGMAS.get(name) == pragma.is_on or (
         is_legacy_client and name == "foreign_keys" and pragma.is_on
     )
-    return _WITHOUT_EFFECT if is_restated or name in _IGNORED_PRAGMAS else sql
+    return _WITHOUT_EFFECT if is_restated or name in IGNORED_PRAGMAS else sql
 
 
 def hide_server_tables(sql: str) -> str:

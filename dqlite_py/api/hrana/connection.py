@@ -78,7 +78,9 @@ class HranaConnection:
     @property
     def has_local_state(self) -> bool:
         """Whether the session has state, apart from a transaction, that no baton can carry."""
-        return bool(self.stored_sql) or self.session.may_have_temporary_objects
+        return (
+            bool(self.stored_sql) or self.session.may_have_temporary_objects or self.session.session_state.defers_keys
+        )
 
     def resolve(self, sql: Sql | int) -> Sql:
         """Return the text that a request has given, either itself or by the ID of stored SQL."""

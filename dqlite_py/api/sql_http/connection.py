@@ -1,4 +1,4 @@
-"""The SQL connection of one HTTP request: its pragmas and counters, and the session of its transactions.
+"""The SQL connection of one HTTP request: its pragmas and counters, and the session of its writes.
 
 rqlite's clients retry by themselves, so the session uses no idempotency keys and replays nothing. The
 status of a failed call passes through it as GrpcError, which decides the HTTP status.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, NoReturn
@@ -17,7 +17,7 @@ import msgpack
 from google.protobuf.message import Message
 
 from dqlite_py import errors
-from dqlite_py.api.sql_http.error_messages import ENDED_EARLY_MESSAGE
+from dqlite_py.api.sql_http.error_messages import ENDED_EARLY_MESSAGE, LOCKED_MESSAGE
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import ResultsWriter
 from dqlite_py.api.sql_http.script_parser import statement_error
@@ -27,13 +27,17 @@ from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient
+from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.session import AutoBegin, Policy, Session
-from dqlite_py.session.session_state import MAX_LEADER_WAIT_MS, SessionState
+from dqlite_py.session.session_state import MAX_LEADER_WAIT_MS, SessionState, warn_of_ignored_pragma
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.states import State
-from dqlite_py.session.transport import CallFailed, RpcMethod, run_blocking
+from dqlite_py.session.transport import CallFailed, CallMetadata, RpcMethod, run_blocking
 from dqlite_py.sqltext import Analysis, analyze
 from dqlite_py.user_sql.statements import SQLITE_BUSY, SQLITE_ERROR, SQLITE_INTERRUPT
+
+Outcome = pb.Result | pb.StatementError
+SendWrite = Callable[[pb.ExecuteRequest], Awaitable[pb.ExecuteResponse]]
 
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
 MAX_OFFLINE_SAVEPOINTS: Final = 1000  # the session searches them linearly, on the event loop
@@ -80,19 +84,27 @@ class StatusCall(RouteCall):
             raise self._bugs.pop()
 
 
-class _TransactionTransport(RouteTransport):
-    """The transport of a session that runs only transactions on the leader."""
+class _WriteTransport(RouteTransport):
+    """The transport of a session that runs no query outside a transaction."""
 
-    def __init__(self, run: InProcessRpcCaller) -> None:
-        self._run = run
+    def __init__(self, run: InProcessRpcCaller, send_write: SendWrite) -> None:
+        self._run, self._send_write = run, send_write
         self._calls: list[StatusCall] = []
 
-    async def _run_unary(self, method: RpcMethod, request: Message, timeout_s: float | None) -> NoReturn:
-        del request, timeout_s
-        raise AssertionError(f"a transaction does not call {method.path}")
+    async def _run_unary(self, method: RpcMethod, request: Message, timeout_s: float | None) -> pb.ExecuteResponse:
+        del timeout_s
+        assert isinstance(request, pb.ExecuteRequest), f"a write does not call {method.path}"
+        return await self._send_write(request)
+
+    async def call_unary(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
+    ) -> pb.ExecuteResponse:
+        """Run Execute. Raises GrpcError instead of CallFailed, so that the session does not retry it."""
+        del metadata
+        return await self._run_unary(method, request, timeout_s)
 
     def _start(self, method: RpcMethod, request: Message | None) -> StatusCall:
-        assert request is None, "plain statements do not run on the session"
+        assert request is None, "plain queries do not run on the session"
         self._calls.append(StatusCall(self._run, method.path))
         return self._calls[-1]
 
@@ -108,20 +120,22 @@ class RequestConnection:
     ``end_transaction`` must follow each attempt to begin a transaction.
     """
 
-    def __init__(self, run: InProcessRpcCaller, options: UrlOptions, results: ResultsWriter) -> None:
+    def __init__(
+        self, run: InProcessRpcCaller, options: UrlOptions, results: ResultsWriter, send_write: SendWrite
+    ) -> None:
         self.state = SessionState(None, 0)
         self.state.state.MergeFrom(options.connection)
         self.state.set_busy_timeout(min(options.connection.busy_timeout_ms, MAX_LEADER_WAIT_MS))
-        self._transport = _TransactionTransport(run)
+        self._transport = _WriteTransport(run, send_write)
         self._database = options.database
         self._results = results
         self._remaining_s = options.db_timeout_ms / 1000 or None  # the rest of db_timeout, for transactions
 
     @cached_property
     def session(self) -> Session:
-        """The session, which a request of plain statements does not need."""
-        settings = Settings(database=self._database)
-        return Session(settings, FailoverClient(settings, lambda _address: self._transport), _POLICY, state=self.state)
+        """The session, which a request of plain queries does not need."""
+        settings, transport = Settings(database=self._database), self._transport  # no cycle may retain the results
+        return Session(settings, FailoverClient(settings, lambda _address: transport), _POLICY, state=self.state)
 
     def is_local(self, analysis: Analysis) -> bool:
         """Return whether a statement needs no server: it is a stored pragma, or a write under ``query_only``."""
@@ -137,11 +151,17 @@ class RequestConnection:
         except exceptions.Error as error:
             return _to_statement_error(error)
         assert analysis.pragma is not None
-        rows = self.state.run_pragma(analysis.pragma, in_transaction=in_transaction)
-        if rows.description is None:
-            return pb.Result()
-        columns = [pb.Column(name=column[0]) for column in rows.description]
-        return pb.Result(columns=columns, packed_rows=[msgpack.packb(rows.pop_all_if_complete())])
+        return _to_result(self.state.run_pragma(analysis.pragma, in_transaction=in_transaction))
+
+    def run_if_local(self, analysis: Analysis) -> Outcome | None:
+        """Run a statement outside a transaction if it needs no server, and otherwise return None."""
+        if (pragma := analysis.pragma) is not None and pragma.is_deferral:
+            return _to_result(self.state.run_deferral(pragma))
+        if self.is_local(analysis):
+            return self.run_local(analysis, in_transaction=False)
+        if pragma is not None and pragma.is_ignored:
+            warn_of_ignored_pragma(pragma.name)
+        return None
 
     async def run_control(self, sql: str, result_count: int = 1) -> pb.StatementError | None:
         """Run transaction control. Every transaction takes the write lock when it begins.
@@ -156,8 +176,7 @@ class RequestConnection:
             if self.session.state in {State.COMMIT_SENT, State.COMMIT_FAILED}:
                 self._results.writes_in_flight = max(1, result_count)
             raise
-        self._results.has_written |= self.session.committed_version > 0
-        self._results.observe_version(self.session.committed_version)
+        self._record_commits()
         return error
 
     async def run_batch(self, statements: Sequence[pb.Statement], results: list[pb.Result]) -> pb.StatementError | None:
@@ -172,17 +191,34 @@ class RequestConnection:
             if self._remaining_s is not None:
                 self._remaining_s -= time.perf_counter() - started_s
 
-    async def run_in_own_transaction(self, statement: pb.Statement) -> pb.Result | pb.StatementError:
-        """Run one statement, and commit even the changes that it keeps when it fails, as with OR FAIL."""
-        results: list[pb.Result] = []
+    async def commit_batch(
+        self, statements: Sequence[pb.Statement], result_count: int, *, each: bool = False, is_atomic: bool = False
+    ) -> list[Outcome] | pb.StatementError:
+        """Return the outcomes of ``Session.commit_batch``, or the error that has undone the batch.
+
+        ``result_count`` is as for ``run_control``.
+        """
+        self._results.writes_in_flight = result_count
         try:
-            error = await self.run_control("BEGIN") or await self.run_batch([statement], results)
-            if self.session.has_usable_transaction and (refused := await self.run_control("COMMIT")):
-                error = refused
-                self.state.record_failed_commit(results[0] if results else pb.Result())
+            outcomes = await self.session.commit_batch(statements, each=each, is_atomic=is_atomic)
+        except exceptions.OutcomeUnknown as error:
+            raise GrpcError(Code.UNAVAILABLE, str(error)) from errors.OutcomeUnknown()
+        except exceptions.Error as error:
+            self._results.writes_in_flight = 0
+            if error.sqlite_errorcode == SQLITE_BUSY:  # ends the request, or each later statement would wait too
+                raise GrpcError(Code.UNAVAILABLE, LOCKED_MESSAGE) from None
+            if isinstance(error, exceptions.TransactionLost):
+                raise GrpcError(Code.UNAVAILABLE, str(error)) from None
+            return _to_statement_error(error)
         finally:
-            await self.end_transaction()
-        return error or results[0]
+            await self._transport.close()
+        self._results.writes_in_flight = 0
+        self._record_commits()
+        return [one if isinstance(one, pb.Result) else _to_statement_error(one) for one in outcomes]
+
+    def _record_commits(self) -> None:
+        self._results.has_written |= self.session.committed_version > 0
+        self._results.observe_version(self.session.committed_version)
 
     async def end_transaction(self) -> None:
         """Roll back what has not been committed, and wait until the write lock is released."""
@@ -226,4 +262,13 @@ def check_control(session: Session, sql: str) -> pb.StatementError | None:
 
 
 def _to_statement_error(error: exceptions.Error) -> pb.StatementError:
-    return statement_error(str(error), error.sqlite_errorcode or SQLITE_ERROR)
+    message = statement_error(str(error), error.sqlite_errorcode or SQLITE_ERROR)
+    message.statement = error.position
+    return message
+
+
+def _to_result(rows: ResultSet) -> pb.Result:
+    if rows.description is None:
+        return pb.Result()
+    columns = [pb.Column(name=column[0]) for column in rows.description]
+    return pb.Result(columns=columns, packed_rows=[msgpack.packb(rows.pop_all_if_complete())])

@@ -7,12 +7,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from dqlite_py import sqltext
 from dqlite_py.api.error_codes import Code
-from dqlite_py.api.sql_http.connection import RequestConnection
-from dqlite_py.api.sql_http.error_messages import LOCKED_MESSAGE, failure_reason
+from dqlite_py.api.sql_http.connection import Outcome, RequestConnection
+from dqlite_py.api.sql_http.error_messages import failure_reason
 from dqlite_py.api.sql_http.json_codec import RowsWriter
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter, unpack_items
@@ -21,18 +22,16 @@ from dqlite_py.errors import DatabaseExists, DatabaseNotFound
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.session import exceptions
+from dqlite_py.session.session import WHOLE_REQUEST_CODES
 from dqlite_py.session.values import decode_row
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
-from dqlite_py.user_sql.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_READONLY, SQLITE_TOOBIG
+from dqlite_py.user_sql.statements import SQLITE_READONLY
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
 EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"
 READ_PATH: Final = SQL_GRPC_PREFIX + "Read"
-# SQLite errors that may be caused by the size of the whole batch, not by one statement.
-WHOLE_REQUEST_ERROR_CODES: Final = frozenset({SQLITE_FULL, SQLITE_TOOBIG})
 # PRAGMA and VACUUM must run alone, not in a batch.
 UNBATCHABLE_KEYWORDS: Final = frozenset({"PRAGMA", "VACUUM"})
 STATEMENTS_PER_TIME_SLICE: Final = 1000
@@ -60,7 +59,12 @@ async def execute_single_write(
     must not run twice, so this function returns a wrapper to use there instead of ``run``. The
     wrapper's first call replays the saved response or error. Later calls go to ``run``.
     """
-    request = _request(statements, options, options.connection)
+    request = pb.ExecuteRequest(
+        database=options.database,
+        statements=statements,
+        timeout_ms=options.db_timeout_ms,
+        connection=options.connection,
+    )
     outcome: pb.ExecuteResponse | GrpcError
     try:
         outcome = await run(EXECUTE_PATH, request)
@@ -94,18 +98,6 @@ def replay_first_call(outcome: object, run: InProcessRpcCaller) -> InProcessRpcC
     return replay
 
 
-def _request(
-    statements: Sequence[pb.Statement], options: UrlOptions, connection: pb.Connection, *, each: bool = False
-) -> pb.ExecuteRequest:
-    return pb.ExecuteRequest(
-        database=options.database,
-        statements=statements,
-        timeout_ms=options.db_timeout_ms,
-        connection=connection,
-        each=each and len(statements) > 1,
-    )
-
-
 class HttpStatementRunner:
     """Runs the SQL statements of one HTTP request in order, and writes their results to the
     response.
@@ -123,19 +115,16 @@ class HttpStatementRunner:
         stores_pragmas: bool = True,
     ) -> None:
         self._run = run
-        self._executor = executor
+        self._call_creating_database = partial(_call_creating_database, run, options, executor)
         self._options = options
         self._results = results
         self._stores_pragmas = stores_pragmas
-        self.connection = RequestConnection(run, options, results)
+        self.connection = RequestConnection(run, options, results, partial(self._call_creating_database, EXECUTE_PATH))
         self._state = self.connection.state
 
     def _run_if_local(self, statement: pb.Statement) -> pb.Result | pb.StatementError | None:
         """Run a statement if it needs no server, and otherwise return None."""
-        analysis = sqltext.analyze(statement.sql)
-        if not (self._stores_pragmas and self.connection.is_local(analysis)):
-            return None
-        return self.connection.run_local(analysis, in_transaction=False)
+        return self.connection.run_if_local(sqltext.analyze(statement.sql)) if self._stores_pragmas else None
 
     async def add_outcome(self, outcome: pb.Result | pb.StatementError, timing: Mapping[str, float]) -> None:
         """Add the result or the error of a statement to the response."""
@@ -160,21 +149,17 @@ class HttpStatementRunner:
         at, batch_size, each = 0, len(statements), self._state.state.foreign_keys
         while at < len(statements):
             part, started_s = self._leading_batch(statements[at : at + batch_size]), time.perf_counter()
-            response = await self._execute(part, each=each)
+            outcomes = await self._commit(part, len(part), each=each and len(part) > 1)
             each = True
-            if not response.HasField("error"):
-                await self._add_write_results(response, started_s)
-                at, batch_size = at + len(part), max(2 * batch_size, SMALL_BATCH_SIZE)
-                continue
-            error, failed = response.error, response.error.statement
-            if len(part) == 1 or (failed == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
-                outcome = await self._finish_failed(part[0], error)
-                await self.add_outcome(outcome, self._results.timing_fields(started_s))
-                at, batch_size = at + 1, min(batch_size, SMALL_BATCH_SIZE)
-            elif failed >= len(part) or error.code in WHOLE_REQUEST_ERROR_CODES:
+            if isinstance(outcomes, list):
+                await self._add_outcomes(outcomes, started_s)
+                at += len(outcomes)
+                is_complete = len(outcomes) == len(part)
+                batch_size = max(2 * len(part), batch_size, SMALL_BATCH_SIZE) if is_complete else SMALL_BATCH_SIZE
+            elif outcomes.statement >= len(part) or outcomes.code in WHOLE_REQUEST_CODES:
                 batch_size = len(part) // 2  # a smaller batch may succeed
             else:
-                batch_size = failed
+                batch_size = outcomes.statement
 
     async def write_without_results(self, leading: Sequence[pb.Statement]) -> pb.StatementError | None:
         """Run the statements that precede the last one in a multi-statement SQL string.
@@ -186,16 +171,13 @@ class HttpStatementRunner:
         at, batch_size = 0, len(leading)
         while at < len(leading):
             part = self._leading_batch(leading[at : at + (1 if self._state.state.foreign_keys else batch_size)])
-            response = await self._execute(part, results=1)
-            error = response.error
-            if not response.HasField("error"):
-                at += len(part)
-            elif len(part) == 1 or (error.statement == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
-                if isinstance(outcome := await self._finish_failed(part[0], error), pb.StatementError):
-                    return outcome
-                at += 1
+            outcomes = await self._commit(part, 1)
+            if not isinstance(outcomes, list):
+                batch_size = min(outcomes.statement or len(part), len(part) // 2)
+            elif isinstance(outcomes[0], pb.StatementError):
+                return outcomes[0]
             else:
-                batch_size = min(error.statement or len(part), len(part) // 2)
+                at += len(outcomes)
         return None
 
     def _leading_batch(self, statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
@@ -207,76 +189,26 @@ class HttpStatementRunner:
         )
         return statements[: max(1, next(alone, len(statements)))]
 
-    async def _finish_failed(self, statement: pb.Statement, error: pb.StatementError) -> pb.Result | pb.StatementError:
-        """Give a failed statement the effects that it has in autocommit mode, and return its outcome.
-
-        Execute undoes the rows that SQLite keeps after OR FAIL, so such a statement runs again in a transaction.
-        """
-        failure = exceptions.from_statement_error(error)
-        if isinstance(failure, exceptions.IntegrityError) and error.reason == pb.FAILED_HALFWAY:
-            return await self.connection.run_in_own_transaction(statement)
-        self._state.record_failure(sqltext.analyze(statement.sql).verb, failure)
-        return error
-
     async def write_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run statements in one transaction. If one fails, its error is the last result."""
         started_s = time.perf_counter()
-        response = await self._execute(statements)
-        if not response.HasField("error"):
-            await self._add_write_results(response, started_s)
-            return
-        for _ in range(min(response.error.statement, len(statements) - 1)):
-            # Rolled back, so the result reports no changes.
-            await self._results.add_result(self._results.timing_fields(started_s))
-        await self._results.add_error(response.error, self._results.timing_fields(started_s))
+        outcomes = await self._commit(statements, len(statements), is_atomic=True)
+        if not isinstance(outcomes, list):  # the earlier statements are rolled back, so they report no changes
+            outcomes = [*[pb.Result()] * min(outcomes.statement, len(statements) - 1), outcomes]
+        await self._add_outcomes(outcomes, started_s)
 
-    async def _execute(
-        self, statements: Sequence[pb.Statement], *, each: bool = False, results: int | None = None
-    ) -> pb.ExecuteResponse:
-        """Run write statements on the leader with one Execute call, and return its response.
-
-        ``results`` is the number of entries that these statements have in the HTTP response's array
-        of results. The default is one per statement. If the call times out, each of those entries
-        says that the outcome is unknown.
-        """
+    async def _commit(
+        self, statements: Sequence[pb.Statement], result_count: int, *, each: bool = False, is_atomic: bool = False
+    ) -> list[Outcome] | pb.StatementError:
+        """Like ``RequestConnection.commit_batch``, but a single statement may need no server."""
         if len(statements) == 1 and (local := self._run_if_local(statements[0])) is not None:
-            return (
-                pb.ExecuteResponse(results=[local]) if isinstance(local, pb.Result) else pb.ExecuteResponse(error=local)
-            )
-        state = self._state
-        request = _request(statements, self._options, state.state, each=each)
-        self._results.writes_in_flight = results or len(statements)
-        waited_ms = 0
-        while True:
-            response: pb.ExecuteResponse = await self._call_creating_database(EXECUTE_PATH, request)
-            waited_ms += state.state.busy_timeout_ms  # the share of one attempt
-            if waited_ms >= state.busy_timeout_ms or response.error.code != SQLITE_BUSY:
-                break
-        self._results.writes_in_flight = 0
-        if not response.HasField("error"):
-            self._results.has_written = True
-        elif response.error.code == SQLITE_BUSY:  # ends the request, or each later statement would wait too
-            raise GrpcError(Code.UNAVAILABLE, LOCKED_MESSAGE)
-        self._results.observe_version(response.version)
-        if response.HasField("previous_version"):
-            state.record_own_version_advance(response.previous_version, response.version)
-        refused = {error.statement: error for error in response.refused}
-        for number, result in enumerate(response.results):
-            verb = sqltext.analyze(statements[number].sql).verb
-            if number in refused:
-                state.record_failure(verb, exceptions.from_statement_error(refused[number]))
-            else:
-                state.record_result(verb, result)
-        return response
+            return [local]
+        return await self.connection.commit_batch(statements, result_count, each=each, is_atomic=is_atomic)
 
-    async def _add_write_results(self, response: pb.ExecuteResponse, started_s: float) -> None:
+    async def _add_outcomes(self, outcomes: Sequence[Outcome], started_s: float) -> None:
         timing = self._results.timing_fields(started_s)
-        refused = response.refused and {error.statement: error for error in response.refused}
-        for number, result in enumerate(response.results):
-            if refused and number in refused:
-                await self._results.add_error(refused[number], timing)
-            else:
-                await self._add_write_result(result, timing)
+        for outcome in outcomes:
+            await self.add_outcome(outcome, timing)
 
     async def _add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
         """Add the result of a statement that ran on the leader to the response."""
@@ -410,22 +342,25 @@ class HttpStatementRunner:
         await self._results.write_rows(writer, unpack_items(packed), len(packed))
         await self._results.end_rows(writer, timing)
 
-    # --- databases --------------------------------------------------------------------------
-    async def _call_creating_database(self, path: str, request: Any) -> Any:
-        """Call the gRPC method at ``path``, creating the request's database if it is missing.
 
-        The database is created only if the URL options allow that. The request is first tried on an
-        empty scratch database. If it fails there, that error response is returned, and no database
-        is created.
-        """
-        try:
-            return await self._run(path, request)
-        except GrpcError as refused:
-            reraise_unless_can_create_database(refused, self._options)
-        if (answer := await self._executor.run(try_request_on_empty_database, request)) is not None:
-            return answer
-        await create_database(self._run, self._options.database)
-        return await self._run(path, request)
+async def _call_creating_database(
+    run: InProcessRpcCaller, options: UrlOptions, executor: BoundedExecutor, path: str, request: Any
+) -> Any:
+    """Call the gRPC method at ``path`` within ``db_timeout``, creating the request's database if it is missing.
+
+    The database is created only if the URL options allow that. The request is first tried on an
+    empty scratch database. If it fails there, that error response is returned, and no database
+    is created.
+    """
+    request.timeout_ms = options.db_timeout_ms
+    try:
+        return await run(path, request)
+    except GrpcError as refused:
+        reraise_unless_can_create_database(refused, options)
+    if (answer := await executor.run(try_request_on_empty_database, request)) is not None:
+        return answer
+    await create_database(run, options.database)
+    return await run(path, request)
 
 
 def reraise_unless_can_create_database(refused: GrpcError, options: UrlOptions) -> None:

@@ -12,13 +12,11 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 import dqlite_py.client
 from dqlite_py.session.exceptions import Error, is_permission_denied
 from dqlite_py.session.settings import ISOLATION_LEVELS
-from dqlite_py.sqltext import analyze
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"
 # In SQLite this level matters only with a shared cache. Here it is treated as DEFERRED.
 READ_UNCOMMITTED = "READ UNCOMMITTED"
-CASE_SENSITIVE_LIKE = "case_sensitive_like"  # the name of a pragma
 INTERNAL_TABLE_PREFIX = "_dqlite_"
 
 
@@ -31,6 +29,7 @@ class DqliteDialect(SQLiteDialect):
     """
 
     driver = "dqlite"
+    tolerated_pragmas: frozenset[str] = frozenset()  # see ``Policy``
     supports_statement_cache = True
     returns_native_bytes = True
     supports_server_side_cursors = False
@@ -74,6 +73,8 @@ class DqliteDialect(SQLiteDialect):
 
         def configure(dbapi_connection: Any) -> None:
             dbapi_connection.emulation.commits_on_release = False
+            session = dbapi_connection.session
+            session.policy = session.policy._replace(tolerated_pragmas=self.tolerated_pragmas)
 
         return configure
 
@@ -149,14 +150,5 @@ class SqliteNamedDialect(DqliteDialect):
     """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite"."""
 
     supports_statement_cache = True
-
-    def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
-        """Run a statement, but do not let it set ``PRAGMA case_sensitive_like``.
-
-        A statement that sets this pragma is replaced with one that only reads it. Once the pragma
-        has been set, SQLite refuses LIKE in indexes and generated columns. On a server this would
-        affect all clients.
-        """
-        if CASE_SENSITIVE_LIKE in statement and analyze(statement).verb == "PRAGMA":
-            statement = f"PRAGMA {CASE_SENSITIVE_LIKE}"
-        super().do_execute(cursor, statement, parameters, context)
+    # MLflow sets it. On a shared connection, it would make SQLite refuse LIKE in all indexes and generated columns.
+    tolerated_pragmas = frozenset(("case_sensitive_like",))
