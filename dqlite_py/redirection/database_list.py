@@ -24,7 +24,7 @@ def pragma_rows(analysis: Analysis, path: str, *, has_temp: bool) -> ResultSet |
 def with_path(analysis: Analysis, path: str, *, has_temp: bool) -> Analysis:
     """Return a statement in which the table ``pragma_database_list`` reports ``path``.
 
-    Other statements are returned unchanged. So is a view or a trigger, in which SQLite refuses the table.
+    Other statements are returned unchanged. So is a view or a trigger, in which servers refuse the table.
     """
     if not analysis.mentions_pragma or analysis.verb not in {"SELECT", "VALUES", "CREATE", *DML_VERBS}:
         return analysis

@@ -134,6 +134,21 @@ def views_disabled(connection: apsw.Connection) -> Iterator[None]:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 1)
 
 
+@contextmanager
+def schema_distrusted(connection: object) -> Iterator[None]:
+    """Turn ``trusted_schema`` off in the ``with`` block, for a statement of the server that may run a user's view.
+
+    An integrity check does so for a full-text table. The connection's setting may be for an earlier schema.
+    """
+    assert isinstance(connection, apsw.Connection)
+    before = connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, -1)
+    connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+    try:
+        yield
+    finally:
+        connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, before)
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether SQLite has reported a lack of memory, which its VFS does as an I/O error."""
     return isinstance(error, apsw.NoMemError) or getattr(error, "extendedresult", None) == apsw.SQLITE_IOERR_NOMEM

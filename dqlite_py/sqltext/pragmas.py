@@ -22,7 +22,7 @@ IGNORED_PRAGMAS: Final[dict[str, tuple[str, ...]]] = {
     "auto_vacuum": ("2", "incremental"), "automatic_index": ("1",), "cache_size": (), "cache_spill": (),
     "cell_size_check": ("0",), "checkpoint_fullfsync": ("0",), "default_cache_size": (), "encoding": ("utf-8", "utf8"),
     "fullfsync": ("0",), "page_size": (), "read_uncommitted": ("0",), "synchronous": ("1", "normal"),
-    "temp_store": ("1", "file"),
+    "temp_store": ("1", "file"), "trusted_schema": ("1",),
 }  # fmt: skip
 _BOOLEAN_WORDS: Final = {"on": "1", "yes": "1", "true": "1", "off": "0", "no": "0", "false": "0"}
 _NUMBER: Final = re.compile(NUMBER)

@@ -8,8 +8,7 @@ temporary objects only on a connection that belongs to one client.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from functools import cache
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any, Final, Protocol
 
@@ -30,6 +29,7 @@ from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
 from dqlite_py.user_sql.reindex import SchemaCache
 from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE, ReservedNames, mentions_server_object
 from dqlite_py.user_sql.schema_identity import SchemaHasher
+from dqlite_py.user_sql.schema_trust import may_trust_schema, sqlite_pragmas
 from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, TableAccess
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
@@ -94,7 +94,7 @@ _DEFINITIONS: Final = (
 _FIXED_PRAGMAS: Final = {
     "case_sensitive_like": False, "count_changes": False, "empty_result_callbacks": False,
     "full_column_names": False, "legacy_file_format": False, "reverse_unordered_selects": False,
-    "short_column_names": True, "trusted_schema": False, "writable_schema": False,
+    "short_column_names": True, "writable_schema": False,
 }  # fmt: skip
 # The pragmas that only report something when they have no value.
 _READABLE_PRAGMAS: Final = frozenset(
@@ -104,7 +104,7 @@ _READABLE_PRAGMAS: Final = frozenset(
         "pragma_list", "query_only", "schema_version", "temp_store_directory",
     )
 )  # fmt: skip
-_WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
+_OPTIMIZE_DEFAULT, _OPTIMIZE_ALL_TABLES = 0xFFFE, 0x10000
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
     "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
@@ -112,18 +112,14 @@ _PRAGMA_SUBSTITUTES: Final = {
     "change_log": RETENTION_QUERY,
     "data_version": f"SELECT data_version FROM {DATA_VERSION_TABLE}",  # noqa: S608
     "journal_mode": "SELECT 'wal' AS journal_mode",  # the connection of a read snapshot has no WAL
-    "shrink_memory": _WITHOUT_EFFECT,
+    "trusted_schema": "SELECT 1 AS trusted_schema",  # the connection's value depends on the statement
     # The result for a database without a WAL, because the server runs its own checkpoints.
     "wal_checkpoint": "SELECT 0 AS busy, -1 AS log, -1 AS checkpointed",
 }
 
 
-def rewrite_for_replication(sql: str, *, is_legacy_client: bool = False) -> str:
-    """Rewrite VACUUM, file-related pragmas and schema queries for a replicated database.
-
-    Other statements are returned unchanged. Foreign keys are always enforced for a legacy client,
-    so it may restate that setting.
-    """
+def rewrite_for_replication(sql: str) -> str:
+    """Return the statement that runs in place of VACUUM, some pragmas and schema queries, and otherwise ``sql``."""
     analysis = sqltext.analyze(sql)
     if analysis.first_word == "VACUUM" and tuple(map(sqltext.unquote, analysis.words[1:])) in {(), ("main",)}:
         return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
@@ -131,14 +127,15 @@ def rewrite_for_replication(sql: str, *, is_legacy_client: bool = False) -> str:
     if pragma is None or not pragma.is_on_main:
         return hide_server_tables(sql)
     name = pragma.name
+    if name == "optimize":  # by default it considers the tables that this connection has queried, which readers do
+        return (
+            f"PRAGMA optimize({(_OPTIMIZE_DEFAULT if pragma.value is None else pragma.integer) | _OPTIMIZE_ALL_TABLES})"
+        )
     if pragma.value is None or name == "wal_checkpoint":
         return _PRAGMA_SUBSTITUTES.get(name, sql)
     if name in REPORTING_PRAGMAS:
         return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
-    is_restated = _FIXED_PRAGMAS.get(name) == pragma.is_on or (
-        is_legacy_client and name == "foreign_keys" and pragma.is_on
-    )
-    return _WITHOUT_EFFECT if is_restated or name in IGNORED_PRAGMAS else sql
+    return sql
 
 
 def hide_server_tables(sql: str) -> str:
@@ -156,16 +153,18 @@ def hide_server_tables(sql: str) -> str:
         return sql
     tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in sqltext.tokens(sql)]
     words = [word for _, word in tokens]
-    called = {word for word, following in pairwise(words) if following == "("}
-    referenced = {word for word in words if word in _SCHEMAS} - called  # a CTE takes no arguments
+    # A CTE takes no arguments, and the query may define one of the same name.
+    excluded = {word for at, word in enumerate(words) if word in _SCHEMAS and _is_called_or_defined(words, at)}
+    referenced = {word for word in words if word in _SCHEMAS} - excluded
     rowids = _ROWIDS.intersection(words)
     columns = ", ".join((*sorted(rowids), "*"))
-    if not referenced or words[0] not in {"select", "with"} or (rowids and "*" in words):
+    has_wildcard = any(word == "*" and before in _BEFORE_WILDCARD for before, word in pairwise(words))
+    if not referenced or words[0] not in {"select", "with"} or (rowids and has_wildcard):
         return sql
     text = list(sql)
-    for (start, word), following in zip(tokens, words[2:], strict=False):
-        if word == "main" and following in referenced:
-            end = sql.index(".", start) + 1
+    for at, word in enumerate(words):
+        if word in referenced and words[at - 2 : at] == ["main", "."]:  # a CTE belongs to no schema
+            start, end = tokens[at - 2][0], tokens[at][0]
             text[start:end] = " " * (end - start)
     ctes = ", ".join(
         f"{name} AS (SELECT {columns} FROM main.{name} "  # noqa: S608 - only constant names
@@ -179,6 +178,14 @@ def hide_server_tables(sql: str) -> str:
     return f"{''.join(text[:after])} {ctes}, {''.join(text[after:])}"
 
 
+def _is_called_or_defined(words: list[str], at: int) -> bool:
+    match words[at + 1 : at + 4]:
+        case ["(", *_] | ["as", "(" | "not", *_] | ["as", "materialized", "("]:
+            return True
+    return False
+
+
+_BEFORE_WILDCARD: Final = frozenset(("select", "distinct", "all", ",", "."))
 _SCHEMAS: Final = {  # schema tables, and their column with the table name
     "sqlite_master": "tbl_name",
     "sqlite_schema": "tbl_name",
@@ -236,6 +243,9 @@ class Authorizer:
         self.extensions = ExtensionGuard(connection)
         self.limits = ConnectionLimits(connection)
         self.enabled = False
+        self.has_analyzed = False  # SQLite has compiled the analysis of a user's table since this was cleared
+        # Whether views and triggers may use what a statement may use, and the connection's current setting.
+        self.may_trust_schema = self.trusts_schema = False
         self.call_count = 0  # authorizer calls for users' statements
         self.allows_savepoints = False  # whether users may create and release savepoints
         self.inline_limits: InlineLimits | None = None  # set on the event loop's connection
@@ -363,10 +373,16 @@ class Authorizer:
                 self._refreshed_token = None  # an error below must not leave half of the facts outdated
                 self.limits.refresh_schema(token)
                 self.reserved_names = ReservedNames(connection)
+                self.may_trust_schema = may_trust_schema(connection)
                 self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
                 self._refreshed_token = token
         finally:
             self.enabled = was_enabled
+
+    def set_schema_trust(self, value: bool) -> None:
+        """Set SQLite's ``trusted_schema``, which makes it recompile all statements."""
+        self._connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, int(value))
+        self.trusts_schema = value
 
     def writing_server_tables(self) -> AbstractContextManager[None]:
         """Return a context in which the server's writes to its own tables run no foreign key action or trigger.
@@ -478,22 +494,37 @@ class Authorizer:
     ) -> int:
         """Allow or deny one operation of a statement that SQLite is compiling.
 
-        Returns SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments.
+        Returns SQLITE_OK, SQLITE_IGNORE or SQLITE_DENY. See sqlite3_set_authorizer for the arguments.
         """
         if not self.enabled:
             self._hasher.compilations += 1
             return apsw.SQLITE_OK
         self.call_count += 1
-        refusal = self._denial(operation, first or "", second, database)
+        if operation == apsw.SQLITE_ANALYZE:
+            if is_server_object(first or ""):  # the statistics would show the table, and samples of its rows
+                return apsw.SQLITE_IGNORE
+            self.has_analyzed = True
+        is_ignored = operation == apsw.SQLITE_PRAGMA and self._is_ignored(first or "", second, database)
+        refusal = "" if is_ignored else self._denial(operation, first or "", second, database)
         if self.extensions.protected and not refusal and not _is_on_temporary_table(operation, first, database):
             refusal = self.extensions.shadow_denial(operation, first or "", second or "", self.sql, source)
         if refusal:
             self.denial_reason = refusal
             return apsw.SQLITE_DENY
         self.table_access.record(operation, first or "", second or "", source)
+        verdict = apsw.SQLITE_OK
         if self.client_functions is not None:
-            return self.client_functions.authorize(operation, first, second, database, source)
-        return apsw.SQLITE_OK
+            verdict = self.client_functions.authorize(operation, first, second, database, source)
+        return apsw.SQLITE_IGNORE if is_ignored and verdict == apsw.SQLITE_OK else verdict
+
+    def _is_ignored(self, name: str, value: str | None, database: str | None) -> bool:
+        """Return whether a pragma succeeds without effect. A legacy client always has foreign keys enforced."""
+        pragma = sqltext.Pragma(database, sqltext.fold_case(name), value)
+        if value is None or not pragma.is_on_main:
+            return pragma.is_on_main and pragma.name == "shrink_memory"
+        if pragma.name == "foreign_keys":
+            return self.state.is_legacy_client and pragma.is_on
+        return pragma.name in IGNORED_PRAGMAS or _FIXED_PRAGMAS.get(pragma.name) == pragma.is_on
 
     def _denial(self, operation: int, first: str, argument: str | None, database: str | None) -> str:
         """Return why the operation is denied, or an empty string if it is allowed."""
@@ -544,7 +575,7 @@ class Authorizer:
         if name in _QUERY_PRAGMAS:
             return ""
         if value is None:
-            is_allowed = name in _READABLE_PRAGMAS or name not in _sqlite_pragmas()  # SQLite ignores unknown ones
+            is_allowed = name in _READABLE_PRAGMAS or name not in sqlite_pragmas()  # SQLite ignores unknown ones
         elif name == "foreign_keys":
             is_allowed = sqltext.Pragma(None, name, value).is_on == self.state.enforces_foreign_keys
         else:
@@ -592,12 +623,6 @@ def writing_server_tables(connection: object, *, refresh: bool = False) -> Abstr
     if refresh:
         authorizer.refresh_schema(connection)
     return authorizer.writing_server_tables()
-
-
-@cache
-def _sqlite_pragmas() -> frozenset[str]:
-    with closing(apsw.Connection(":memory:")) as connection:
-        return frozenset(str(name) for (name,) in connection.execute("PRAGMA pragma_list"))
 
 
 def _schema_of(operation: int, first: str | None, database: str | None) -> str | None:

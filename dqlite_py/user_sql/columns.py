@@ -51,12 +51,12 @@ def names_and_types(description: Any) -> list[tuple[str, str]]:
     return [(one[0], one[1] or "") for one in description]
 
 
-def refresh_schema_for_pragma(connection: apsw.Connection, sql: str) -> None:
-    """If ``sql`` is a pragma, make SQLite first reload the schema in case it has changed.
+def refresh_schema_if_unchecked(connection: apsw.Connection, sql: str) -> bool:
+    """If ``sql`` is a pragma or EXPLAIN, make SQLite reload a changed schema, and return True.
 
-    Otherwise a pragma about a table that another connection has just created would return no rows.
-    Inside a read transaction this is unnecessary, because SQLite checks the schema when the
-    transaction begins.
+    These statements do not check the schema's version, so they must not come from the cache either.
+    Inside a read transaction, SQLite has checked the schema when the transaction began.
     """
-    if analyze(sql).first_word == "PRAGMA":
+    if is_unchecked := analyze(sql).first_word in {"PRAGMA", "EXPLAIN"}:
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")
+    return is_unchecked

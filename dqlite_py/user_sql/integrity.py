@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import apsw
 
+from dqlite_py.sqlite.connections import schema_distrusted
 from dqlite_py.sqltext import quote_identifier
 
 STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
@@ -40,4 +41,5 @@ def _is_of_virtual_table(error: apsw.CorruptError) -> bool:
 
 
 def _problems(connection: Any, pragma: str) -> list[str]:
-    return [str(problem) for (problem,) in connection.execute(pragma) if problem != "ok"]
+    with schema_distrusted(connection):
+        return [str(problem) for (problem,) in connection.execute(pragma) if problem != "ok"]

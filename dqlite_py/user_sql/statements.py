@@ -37,7 +37,7 @@ from dqlite_py.user_sql.columns import (
     describe_cursor,
     describe_statement,
     names_and_types,
-    refresh_schema_for_pragma,
+    refresh_schema_if_unchecked,
 )
 from dqlite_py.user_sql.connection_limits import largest_constant_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
@@ -46,6 +46,7 @@ from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.user_sql.programs import RegisteredNames
 from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE
+from dqlite_py.user_sql.schema_trust import may_store_expressions
 from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, NO_TABLES, TableAccess, TableSet
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -160,11 +161,13 @@ class _Plan(NamedTuple):
     counts_changes: bool
     drops_table: bool
     may_defer_keys: bool
+    may_store_expressions: bool
+    first_word: str
 
 
-def _plan(text: str, is_legacy_client: bool) -> _Plan:
+def _plan(text: str) -> _Plan:
     sql = text.removeprefix(DESCRIBE_PREFIX)
-    rewritten, analysis = rewrite_for_replication(sql, is_legacy_client=is_legacy_client), analyze(sql)
+    rewritten, analysis = rewrite_for_replication(sql), analyze(sql)
     return _Plan(
         rewritten,
         prefix_chars=len(rewritten) - len(sql),
@@ -172,6 +175,8 @@ def _plan(text: str, is_legacy_client: bool) -> _Plan:
         counts_changes=analyze(rewritten).first_word in _COUNTED,
         drops_table=analysis.first_word == "DROP" and analysis.words[1:2] == ("table",),
         may_defer_keys=_DEFERS in sql.lower(),
+        may_store_expressions=may_store_expressions(analysis),
+        first_word=analysis.first_word,
     )
 
 
@@ -185,6 +190,8 @@ def never_late() -> bool:
 
 class StatementRunner:
     """Runs the statements of one request on one connection, inside a transaction."""
+
+    _plan: _Plan  # of the running or the last statement
 
     def __init__(
         self,
@@ -235,7 +242,7 @@ class StatementRunner:
         # State of the running or the last statement:
         self._execution: SupervisedStatement | None = None
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
-        self._has_large_constants = self._only_describes = False
+        self._has_large_constants = False
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows may remain
 
@@ -263,8 +270,8 @@ class StatementRunner:
     def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
         state = self._authorizer.state
-        plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql, state.is_legacy_client)
-        self._only_describes, self._prefix_chars = plan.only_describes, plan.prefix_chars
+        plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
+        self._plan, self._prefix_chars = plan, plan.prefix_chars
         self._defers_keys |= plan.may_defer_keys
         if not (plan.drops_table and state.drops_without_cascade and state.enforces_foreign_keys):
             return self._run(plan.sql, runs, consume, counts=plan.counts_changes)
@@ -387,10 +394,11 @@ class StatementRunner:
     ) -> None:
         """Compile the statement under its limits, and run it for each set of parameters."""
         authorizer = self._authorizer
+        authorizer.has_analyzed = self._plan.first_word == "ANALYZE"
         authorizer.begin(sql, runs[0] if runs else ())
         if self._registered is not None:
             authorizer.require_unaffected_by(self._registered)
-        if self._only_describes:
+        if self._plan.only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
         cursor.exec_trace = self._make_tracer(result, runs)
@@ -398,7 +406,8 @@ class StatementRunner:
             authorizer.reset_compiled_write_count()
             if authorizer.client_functions is not None:
                 authorizer.client_functions.lower_limits()
-            can_cache = authorizer.may_use_cached_program
+            # SQLite does not recompile EXPLAIN after a schema change.
+            can_cache = authorizer.may_use_cached_program and self._plan.first_word != "EXPLAIN"
             rows = cursor.execute(sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
@@ -414,6 +423,8 @@ class StatementRunner:
                 self._check_schema_change(sql, self._schema_bytes)
             elif result.may_have_written and authorizer.table_access.changes_schema:
                 self._check_schema_change(sql, 0)  # FTS3 creates a shadow table when it first needs it
+            if authorizer.has_analyzed and self._may_write and self._plan.first_word != "EXPLAIN":
+                self._publish_statistics(result)
             if self._continues_on_error:  # each run acts as a transaction of its own
                 self._require_foreign_keys()
             if self._in_savepoint:
@@ -421,10 +432,18 @@ class StatementRunner:
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
 
+    def _publish_statistics(self, result: ExecutionResult) -> None:
+        """Change the schema's version, which makes every connection on every member load the statistics."""
+        result.may_have_written = True
+        self._run_internal(f"CREATE VIEW IF NOT EXISTS main.{SERVER_TABLE_PREFIX}analyzed AS SELECT 1")
+        self._run_internal(f"DROP VIEW main.{SERVER_TABLE_PREFIX}analyzed")
+
     def _take_rows(
         self, rows: Iterable[Row], consume: RowConsumer | None, result: ExecutionResult, *, is_bulk: bool
     ) -> None:
-        if consume is None:
+        if self._plan.first_word == "VACUUM":  # its substitute yields an empty row for each page
+            deque(rows, maxlen=0)
+        elif consume is None:
             for row in rows:
                 self._account_row(row)
                 result.rows.append(row)
@@ -458,6 +477,9 @@ class StatementRunner:
         if not self._is_schema_fresh:
             self._authorizer.refresh_schema(self._connection)
             self._is_schema_fresh = True
+        is_trusted = self._authorizer.may_trust_schema and not self._plan.may_store_expressions
+        if is_trusted != self._authorizer.trusts_schema:
+            self._authorizer.set_schema_trust(is_trusted)
         if is_too_deep(sql):
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
         # Only an earlier release can have created tables or views that are nested this deeply.
@@ -940,11 +962,11 @@ def _run_direct_query(
     cursor.exec_trace = tracer
     rewritten = hide_server_tables(sql)
     try:
-        refresh_schema_for_pragma(connection, rewritten)
+        can_cache = not refresh_schema_if_unchecked(connection, rewritten)
         authorizer.begin(rewritten, parameters)
         if registered is not None:
             authorizer.require_unaffected_by(registered)
-        cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG)
+        cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
         if inline is None:
             rows = fetch_direct_result(cursor)
         else:

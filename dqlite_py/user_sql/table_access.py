@@ -38,7 +38,7 @@ _GROWS_SCHEMA: Final = (
     apsw.SQLITE_CREATE_VTABLE,
 )
 _CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
-_SCHEMA_PRAGMAS: Final = (  # pragmas that read only the schema
+SCHEMA_PRAGMAS: Final = (  # pragmas that read only the schema
     "foreign_key_list", "index_info", "index_list", "index_xinfo",
     "table_info", "table_list", "table_xinfo",
 )  # fmt: skip
@@ -93,7 +93,7 @@ class TableAccess:
         elif operation in _WRITES:
             self.has_trigger_writes |= bool(source)
             self.written_tables = union_tables(self.written_tables, _written(name))
-        elif operation == apsw.SQLITE_PRAGMA and name in _SCHEMA_PRAGMAS:
+        elif operation == apsw.SQLITE_PRAGMA and name in SCHEMA_PRAGMAS:
             self.read_tables = union_tables(self.read_tables, frozenset((SCHEMA_TABLE,)))
         elif operation == apsw.SQLITE_FUNCTION:
             self.reported_functions.add(fold_case(second))
@@ -131,6 +131,6 @@ def _written(name: str) -> TableSet:
 
 
 def _read(name: str) -> TableSet:
-    if name in _SCHEMAS or name.removeprefix("pragma_") in _SCHEMA_PRAGMAS:
+    if name in _SCHEMAS or name.removeprefix("pragma_") in SCHEMA_PRAGMAS:
         return frozenset((SCHEMA_TABLE,))
     return None if name.startswith(("sqlite_", "pragma_", "_dqlite_")) else frozenset((name,))

@@ -266,7 +266,6 @@ def test_settings_that_restate_a_default_are_accepted(connect: Opener) -> None:
         ("full_column_names", 0),
         ("reverse_unordered_selects", 0),
         ("short_column_names", 1),
-        ("trusted_schema", 0),
         ("writable_schema", 0),
     ):
         connection.execute(f"PRAGMA {name} = {'ON' if value else 'OFF'}")

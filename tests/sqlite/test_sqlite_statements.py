@@ -53,7 +53,7 @@ def attempt(
 
 
 REFUSED = {
-    "PRAGMA cache_size = 1; DELETE FROM t": "PRAGMA cache_size",  # the DELETE must not vanish
+    "PRAGMA cache_size = 1; DELETE FROM t": "more than one statement",  # the DELETE must not vanish
     "ATTACH 'x' AS x": "backup()",
     "DETACH main": "ATTACH",
     "BEGIN": "`transaction`",
@@ -447,6 +447,11 @@ def test_results_and_errors_match_sqlite3(database: Database, seed: int) -> None
         ("WITH x(a) AS (SELECT 1) SELECT m.name FROM x, [sqlite_master] AS m", ["t"]),
         ("WITH RECURSIVE x(a) AS (SELECT 1) SELECT name FROM x, sqlite_master", ["t"]),
         ("SELECT name FROM pragma_table_list WHERE name NOT GLOB 'sqlite*'", ["t"]),
+        ("SELECT name AS main FROM sqlite_master", ["t"]),
+        ("SELECT main.name FROM sqlite_master main JOIN sqlite_master other USING (name)", ["t"]),
+        ("SELECT main FROM (SELECT 7 AS main) main, sqlite_master WHERE sqlite_master.name = 't'", [7]),
+        ("WITH sqlite_master AS (SELECT 'mine') SELECT * FROM sqlite_master", ["mine"]),
+        ("SELECT count(*) FROM sqlite_master WHERE rowid * 2 > 0", [1]),
         ("SELECT 'sqlite_master'", ["sqlite_master"]),
         ("SELECT name FROM sqlite_master WHERE name <> 'main' ORDER BY rowid, oid", ["t"]),
         ("SELECT name FROM (SELECT *, rowid FROM sqlite_master)", ["_dqlite_x", "t"]),

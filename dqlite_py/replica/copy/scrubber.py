@@ -16,6 +16,7 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.sqlite.connections import schema_distrusted
 from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
 from dqlite_py.user_sql.integrity import STRUCTURAL_PROBLEM_PREFIX
 
@@ -30,7 +31,8 @@ def find_btree_damage(session: SqlConnection) -> str:
     SQLite checks B-trees before rows. Errors in rows, such as a violated CHECK constraint or an
     outdated full-text index, concern the application and are ignored.
     """
-    ((message,),) = session.execute("PRAGMA quick_check(1)")
+    with schema_distrusted(session):
+        ((message,),) = session.execute("PRAGMA quick_check(1)")
     return str(message) if str(message).startswith(STRUCTURAL_PROBLEM_PREFIX) else ""
 
 
