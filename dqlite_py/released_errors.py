@@ -37,6 +37,7 @@ _BY_STATUS_TEXT: Final = {
     "etcdserver: authentication failed, invalid user ID or password": Reason.WRONG_PASSWORD,
     "etcdserver: invalid auth token": Reason.LOGIN_EXPIRED,
     "etcdserver: revision of auth store is old": Reason.LOGIN_EXPIRED,
+    "etcdserver: user name is empty": Reason.LOGIN_REQUIRED,
 }
 
 

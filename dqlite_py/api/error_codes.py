@@ -193,6 +193,7 @@ REASON_BY_ERROR: dict[type, Reason.ValueType] = {
     refusals.WrongPassword: Reason.WRONG_PASSWORD,
     refusals.InvalidAuthToken: Reason.LOGIN_EXPIRED,
     refusals.AuthOldRevision: Reason.LOGIN_EXPIRED,
+    refusals.UserEmpty: Reason.LOGIN_REQUIRED,
 }
 
 

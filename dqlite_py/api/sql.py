@@ -52,7 +52,8 @@ class _SqlHandlers:
     responses to the ``UnsentResults`` of a call that has them.
     """
 
-    def __init__(self, service: SqlService, as_caller: RunAsCaller) -> None:
+    def __init__(self, service: SqlService, as_caller: RunAsCaller, max_request_bytes: int) -> None:
+        self._max_request_bytes = max_request_bytes
         self._service = service
         self._admission = service.admission
         self._as_caller = as_caller
@@ -78,6 +79,8 @@ class _SqlHandlers:
         return database != KEYSPACE_DATABASE and not may_read(state, current, database)
 
     async def interrupt(self, request: pb.InterruptRequest, call: CallContext) -> pb.InterruptResponse:
+        if request.snapshot_id:
+            return pb.InterruptResponse(has_snapshot=self._service.interrupt_read_transaction(request.snapshot_id))
         await self._service.interrupt(request.database, request.idempotency_key, call.caller)
         return pb.InterruptResponse()
 
@@ -91,6 +94,7 @@ class _SqlHandlers:
     async def snapshot(self, requests: AsyncIterator[pb.QueryRequest], send: SendResponse, call: CallContext) -> None:
         """Serve one read transaction: stream the result of each query, until the client ends the call."""
         with closing(self._service.create_read_transaction()) as transaction:
+            done = pb.QueryResponse(done=True, snapshot_id=transaction.id, max_request_bytes=self._max_request_bytes)
             async for request in requests:
                 try:
                     await self._as_caller(
@@ -99,7 +103,7 @@ class _SqlHandlers:
                 except NotCapable:
                     await send_with_timeout(send, pb.QueryResponse(unfinished=True))
                 else:
-                    await send_with_timeout(send, pb.QueryResponse(done=True))
+                    await send_with_timeout(send, done)
 
     async def _query(
         self,
@@ -162,6 +166,8 @@ class _SqlHandlers:
                 database = database or request.begin.database
                 response = await self._as_caller(call, partial(step, request))
                 response.sequence = request.sequence
+                if request.HasField("begin"):
+                    response.max_request_bytes = self._max_request_bytes
                 await send(response)
                 if not transaction.is_open:
                     return
@@ -278,13 +284,13 @@ def routes_for_embedded_node(service: SqlService, audit: AuditLog) -> dict[str, 
     )
 
 
-def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
+def routes(service: SqlService, as_caller: RunAsCaller, max_request_bytes: int = 0) -> list[Route]:
     """Return the routes of the SQL service, dqlite.v1.SQL.
 
     The streaming handlers authenticate their clients themselves, by calling the function
-    ``as_caller``.
+    ``as_caller``. They announce ``max_request_bytes``, the listener's limit for a message; 0 means none.
     """
-    handlers = _SqlHandlers(service, as_caller)
+    handlers = _SqlHandlers(service, as_caller, max_request_bytes)
     # Streams are PUBLIC at the gate, because the service authorizes them itself, perhaps
     # repeatedly.
     return [

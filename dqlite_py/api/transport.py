@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from dqlite_py.api.routes import as_message_list
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.pb.sql_pb2 import QueryResponse
+from dqlite_py.pb.sql_pb2 import QueryResponse, TransactResponse
 from dqlite_py.session.transport import CallFailed, CallMetadata, CallStream, RpcMethod
 
 MAX_QUEUED_REQUESTS: Final = 16  # a session sends at most two at a time
@@ -65,6 +65,8 @@ class RouteCall:
 
     async def _respond(self, sent: Any) -> None:
         for message in as_message_list(sent):
+            if isinstance(message, QueryResponse | TransactResponse):
+                message.max_request_bytes = 0  # that limit applies only to the network
             self._count(message)
             await self._responses.put(message)
             if isinstance(message, QueryResponse) and len(message.packed_rows) > LARGE_MESSAGE_BYTES:

@@ -63,6 +63,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     WRONG_PASSWORD: _Reason.ValueType  # 29
     LOGIN_EXPIRED: _Reason.ValueType  # 30
     """The auth token has expired, or predates a change of users or roles. Log in again."""
+    LOGIN_REQUIRED: _Reason.ValueType  # 31
+    """Authentication is enabled, and the call has no credentials."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """Why a statement or a call failed, for the errors on which a client acts. The wording of messages may
@@ -103,6 +105,8 @@ AUTH_DISABLED: Reason.ValueType  # 28
 WRONG_PASSWORD: Reason.ValueType  # 29
 LOGIN_EXPIRED: Reason.ValueType  # 30
 """The auth token has expired, or predates a change of users or roles. Log in again."""
+LOGIN_REQUIRED: Reason.ValueType  # 31
+"""Authentication is enabled, and the call has no credentials."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 class _Consistency:
@@ -672,6 +676,8 @@ class QueryResponse(_message.Message):
     TABLES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
     FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
     NEEDS_NO_CALLBACKS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
@@ -683,7 +689,11 @@ class QueryResponse(_message.Message):
     For Snapshot: only Transact can run this query, and no further response follows for it.
     """
     done: _builtins.bool
-    """Only for Snapshot: the previous response was the last of its query. No other field is set."""
+    """Only for Snapshot: the previous response was the last of its query. Only the next two fields are set."""
+    snapshot_id: _builtins.bytes
+    """Identifies the read transaction in InterruptRequest. Servers before 0.5.0 do not set it."""
+    max_request_bytes: _builtins.int
+    """As in TransactResponse."""
     needs_no_callbacks: _builtins.bool
     """In the first response of Read or Query with `callbacks`: they cannot affect this statement. Without
     this flag, the client must discard the response and use Snapshot, or Query if it has `unfinished`.
@@ -722,12 +732,14 @@ class QueryResponse(_message.Message):
         tables: Global___Tables | None = ...,
         more: _abc.Iterable[Global___QueryResponse] | None = ...,
         done: _builtins.bool = ...,
+        snapshot_id: _builtins.bytes = ...,
+        max_request_bytes: _builtins.int = ...,
         function_calls: Global___FunctionCalls | None = ...,
         needs_no_callbacks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "tables", b"tables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "more", b"more", "needs_no_callbacks", b"needs_no_callbacks", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "max_request_bytes", b"max_request_bytes", "more", b"more", "needs_no_callbacks", b"needs_no_callbacks", "packed_rows", b"packed_rows", "rows", b"rows", "snapshot_id", b"snapshot_id", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1143,6 +1155,37 @@ class TransactRequest(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class ValuePart(_message.Message):
+        """A part of a parameter that does not fit into one request. The leader joins the parts, and binds the
+        value in the first parameter set of the next request, which must be a statement. The values of one
+        statement can have 17 MiB. An error discards all parts, and leaves the transaction open.
+        """
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        POSITION_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        DATA_FIELD_NUMBER: _builtins.int
+        position: _builtins.int
+        name: _builtins.str
+        data: _builtins.bytes
+        """UTF-8 if the statement has an empty text in place of the parameter, and otherwise a blob."""
+        def __init__(
+            self,
+            *,
+            position: _builtins.int = ...,
+            name: _builtins.str = ...,
+            data: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "parameter", b"parameter", "position", b"position"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "name", b"name", "parameter", b"parameter", "position", b"position"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType_parameter: _TypeAlias = _typing.Literal["position", "name"]  # noqa: Y015
+        _WhichOneofArgType_parameter: _TypeAlias = _typing.Literal["parameter", b"parameter"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType_parameter) -> _WhichOneofReturnType_parameter | None: ...
+
+    @_typing.final
     class WriteBlob(_message.Message):
         """Overwrites part of an existing blob, such as one created by zeroblob(N)."""
 
@@ -1182,6 +1225,7 @@ class TransactRequest(_message.Message):
     COPY_TEMPORARY_FIELD_NUMBER: _builtins.int
     EXECUTE_WITH_CALLBACKS_FIELD_NUMBER: _builtins.int
     FUNCTION_RESULT_FIELD_NUMBER: _builtins.int
+    VALUE_PART_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     USES_TEMPORARY_FIELD_NUMBER: _builtins.int
@@ -1212,6 +1256,10 @@ class TransactRequest(_message.Message):
     @_builtins.property
     def function_result(self) -> Global___FunctionResult: ...
     @_builtins.property
+    def value_part(self) -> Global___TransactRequest.ValuePart:
+        """A leader before 0.5.0 responds with UNKNOWN_REQUEST."""
+
+    @_builtins.property
     def connection(self) -> Global___Connection:
         """The client's connection state, if its PRAGMAs have changed since the transaction began."""
 
@@ -1227,15 +1275,16 @@ class TransactRequest(_message.Message):
         copy_temporary: Global___TransactRequest.CopyTemporary | None = ...,
         execute_with_callbacks: Global___TransactRequest.ExecuteWithCallbacks | None = ...,
         function_result: Global___FunctionResult | None = ...,
+        value_part: Global___TransactRequest.ValuePart | None = ...,
         connection: Global___Connection | None = ...,
         sequence: _builtins.int = ...,
         uses_temporary: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "value_part", b"value_part", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "copy_temporary", b"copy_temporary", "execute", b"execute", "execute_with_callbacks", b"execute_with_callbacks", "function_result", b"function_result", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "uses_temporary", b"uses_temporary", "value_part", b"value_part", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch", "copy_temporary", "execute_with_callbacks", "function_result"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch", "copy_temporary", "execute_with_callbacks", "function_result", "value_part"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -1260,6 +1309,7 @@ class TransactResponse(_message.Message):
     TEMPORARY_LOST_FIELD_NUMBER: _builtins.int
     TEMPORARY_WRITTEN_FIELD_NUMBER: _builtins.int
     TEMPORARY_COPY_FIELD_NUMBER: _builtins.int
+    MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: the version of the database. It can be odd, as in ExecuteResponse.
     If `begin` finds that its idempotency key has committed, it is a lower bound of that commit's version.
@@ -1280,6 +1330,8 @@ class TransactResponse(_message.Message):
     """After `begin` with `temporary_id`: the leader neither has the objects nor has restored them."""
     temporary_written: _builtins.bool
     """The transaction may have changed the temporary database, which outdates the client's copy."""
+    max_request_bytes: _builtins.int
+    """After `begin`: a larger request would end the stream. 0 means no limit, or a server before 0.5.0."""
     @_builtins.property
     def result(self) -> Global___Result: ...
     @_builtins.property
@@ -1316,10 +1368,11 @@ class TransactResponse(_message.Message):
         temporary_lost: _builtins.bool = ...,
         temporary_written: _builtins.bool = ...,
         temporary_copy: Global___TemporaryCopy | None = ...,
+        max_request_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "result", b"result", "temporary_copy", b"temporary_copy", "temporary_objects", b"temporary_objects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_copy", b"temporary_copy", "temporary_lost", b"temporary_lost", "temporary_objects", b"temporary_objects", "temporary_written", b"temporary_written", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "max_request_bytes", b"max_request_bytes", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_copy", b"temporary_copy", "temporary_lost", b"temporary_lost", "temporary_objects", b"temporary_objects", "temporary_written", b"temporary_written", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1418,18 +1471,22 @@ class InterruptRequest(_message.Message):
 
     DATABASE_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     idempotency_key: _builtins.str
     """The key of the request or transaction to interrupt."""
+    snapshot_id: _builtins.bytes
+    """In place of the key: interrupt the query of this read transaction, which keeps its snapshot."""
     def __init__(
         self,
         *,
         database: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
+        snapshot_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "idempotency_key", b"idempotency_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "idempotency_key", b"idempotency_key", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1439,12 +1496,17 @@ Global___InterruptRequest: _TypeAlias = InterruptRequest  # noqa: Y015
 class InterruptResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    HAS_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    has_snapshot: _builtins.bool
+    """The receiving member serves the read transaction of `snapshot_id`."""
     def __init__(
         self,
+        *,
+        has_snapshot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_snapshot", b"has_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -260,7 +260,7 @@ class ServerServices:
         self.feeds = service.feeds
         self.data_age = DataAge(self._replica, service.freshness, self._world.clock)
         self.background_tasks.append(self.data_age.run)
-        self._routes += sql.routes(service, self.gate.run_as_caller)
+        self._routes += sql.routes(service, self.gate.run_as_caller, limits.max_request_bytes + REQUEST_OVERHEAD_BYTES)
         # The same routes, for the program that embeds this member.
         self.make_embedded_sql_routes = partial(sql.routes_for_embedded_node, service, self.auth_service.audit)
 

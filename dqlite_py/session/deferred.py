@@ -11,6 +11,7 @@ rule serves both the upgrade and the replacement of a lost snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_INTERRUPT
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.function_calls import CallEvaluator
 from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.server_errors import describe_failure, too_large_error
+from dqlite_py.session.server_errors import describe_failure, oversized_request_error, too_large_error
 from dqlite_py.session.settings import Consistency
 from dqlite_py.session.spool import ResponseSpool
 from dqlite_py.session.transaction import (
@@ -29,11 +30,12 @@ from dqlite_py.session.transaction import (
     Request,
     are_equivalent,
 )
-from dqlite_py.session.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.session.transport import INTERRUPT_RPC, SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import quote_identifier
 
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
+_INTERRUPT_TIMEOUT_S: Final = 5.0
 _MAX_SNAPSHOTS_PER_READ: Final = 5
 
 
@@ -47,12 +49,13 @@ class _QueryReply:
     - ``first``: the first message, which has the version and the tables that were read.
     - ``response``: the result as the leader would have sent it, without the rows that are streamed.
     - ``is_complete``: the query has no further messages on the snapshot's stream.
+    - ``last``: the message that has said so, or an empty one.
     """
 
     def __init__(self, stream: CallStream, first: sql_pb2.QueryResponse) -> None:
         self.first = first
         self.response = sql_pb2.TransactResponse(open=True)
-        self.is_complete = False
+        self.is_complete, self.last = False, sql_pb2.QueryResponse()
         self._stream = stream
         self._backlog = ResponseSpool()  # see ``drain``
         self._failure: CallFailed | None = None
@@ -91,6 +94,8 @@ class _QueryReply:
         self._is_receiving = True
         message = await _receive(self._stream)
         self.is_complete, self._is_receiving = message.done, False
+        if self.is_complete:
+            self.last = message
         if self.is_complete and self._owns_stream:
             self._stream.cancel()
         return None if self.is_complete else message
@@ -152,6 +157,7 @@ class DeferredTransaction:
         self._servers, self._database = servers, database
         self._stream: CallStream | None = None  # the server retains the snapshot while it is open
         self._streaming: _QueryReply | None = None  # the last result, if it was too large to buffer
+        self._snapshot_id, self._max_request_bytes = b"", 0  # once the server of that stream has announced them
         self._is_outdated = False  # an upgrade has found that its reads are no longer current
         self._level: Consistency | None = None  # of the first read; None before it
         self._history = ReplayHistory()
@@ -182,7 +188,8 @@ class DeferredTransaction:
                 self._record(request, reply)
                 request = Request(function_result=calls.evaluate(reply.response.function_calls), connection=state)
                 if self._servers.interruptions != interruptions:
-                    self.close()
+                    if not self._snapshot_id:
+                        self.close()
                     raise exceptions.interrupted_error()
                 reply = await self._query(request, level)
             self._level, response = level, reply.response
@@ -210,6 +217,8 @@ class DeferredTransaction:
                 if self._streaming is not None:
                     await self._streaming.drain()
                     self._streaming = None
+                    if self._servers.interruptions != interruptions:
+                        raise exceptions.interrupted_error()
                 if self._stream is not None:
                     return await self._exchange(self._stream, request, level)
                 return await self._query_new_snapshot(request, level)
@@ -243,6 +252,7 @@ class DeferredTransaction:
             stream.cancel()
             raise
         self._stream = stream
+        self._snapshot_id, self._max_request_bytes = reply.last.snapshot_id, reply.last.max_request_bytes
         return reply
 
     def _mark_lost(self) -> exceptions.TransactionLost:
@@ -275,7 +285,10 @@ class DeferredTransaction:
             raise SnapshotUnsupported from None
 
     async def _exchange(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
-        await stream.send(self._to_query(request, level))
+        query = self._to_query(request, level)
+        if 0 < self._max_request_bytes < query.ByteSize():  # the server would end the stream
+            raise oversized_request_error(query.ByteSize(), self._max_request_bytes)
+        await stream.send(query)
         reply = _QueryReply(stream, await _receive(stream))
         await reply.buffer_result(request, self.max_buffered_bytes)
         return reply
@@ -332,6 +345,24 @@ class DeferredTransaction:
                 return False
         return True
 
+    async def interrupt(self) -> None:
+        """Interrupt the running query. Thread-safe.
+
+        A call on another connection does so without losing the snapshot. If that does not reach the
+        snapshot's server, the stream is closed instead.
+        """
+        request = sql_pb2.InterruptRequest(database=self._database, snapshot_id=self._snapshot_id)
+        if request.snapshot_id:
+            self._servers.interruptions += 1
+            side_client = self._servers.clone(timeout_s=_INTERRUPT_TIMEOUT_S)
+            try:
+                with suppress(exceptions.Error):
+                    if (await side_client.call_unary(INTERRUPT_RPC, request, Idempotency.IDEMPOTENT)).has_snapshot:
+                        return
+            finally:
+                await side_client.close()
+        self._servers.interrupt()
+
     def abort(self) -> None:
         """Mark the transaction as lost, and release its snapshot."""
         self.is_lost = True
@@ -340,6 +371,7 @@ class DeferredTransaction:
     def close(self) -> None:
         """Release the snapshot, without waiting for the server. A streaming cursor can still finish."""
         stream, streaming, self._stream, self._streaming = self._stream, self._streaming, None, None
+        self._snapshot_id, self._max_request_bytes = b"", 0
         if streaming is not None:
             streaming.release_stream()
         elif stream is not None:

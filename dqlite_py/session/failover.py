@@ -40,6 +40,7 @@ FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
 CONNECT_WARNING_AFTER_S = 1.0
 # gRPC codes that may be caused by one server or the network, so that a retry can succeed.
 TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
+LOGIN_REASONS = {Reason.LOGIN_EXPIRED, Reason.LOGIN_REQUIRED}
 EARLIER_ATTEMPT_MESSAGE = "an earlier attempt got no response, and the retry was rejected"
 
 ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
@@ -93,6 +94,7 @@ class FailoverClient:
         self._addresses = list(settings.addresses)
         self._dial = dial
         self._login = (settings.user, settings.password) if settings.user else None
+        self._must_log_in = self._login is not None  # before the next call
         self._metadata: CallMetadata = ()  # holds the auth token after the login
         self._transports: dict[str, Transport] = {}
         self._closed = False
@@ -101,9 +103,12 @@ class FailoverClient:
         self.retry_reason = ""  # why the current call is being retried
         forks.register_fork_listener(self)
 
-    def clone(self) -> FailoverClient:
+    def clone(self, timeout_s: float | None = None) -> FailoverClient:
         """Return a client for the same servers with connections of its own. Thread-safe."""
-        return FailoverClient(self._settings, self._dial)
+        clone = FailoverClient(self._settings, self._dial)
+        clone._addresses = self._addresses  # it begins with the current server
+        clone._timeout_s = timeout_s or self._timeout_s
+        return clone
 
     def interrupt(self) -> None:
         """Cancel the read-only RPCs in flight, and stop all RPCs from retrying. Thread-safe."""
@@ -174,7 +179,7 @@ class FailoverClient:
         Raises InternalError for an internal server error, and OperationalError if interrupted.
         """
         transport = self._transports.get(self._addresses[0])
-        if transport is None or (self._login is not None and not self._metadata):
+        if transport is None or self._must_log_in:
             return None
         before = self.interruptions
         self.call_started_s, self.retry_reason = time.monotonic(), ""
@@ -218,15 +223,15 @@ class FailoverClient:
             try:
                 transport = self._transports.get(self._addresses[0]) or self._connect()
                 left_s = max(deadline_s - time.monotonic(), 0.001)
-                if self._login is not None and not self._metadata:
+                if self._login is not None and self._must_log_in:
                     await self._log_in(transport, self._login, left_s)
                 response = await call(transport, self._metadata, left_s)
                 if may_have_run:
                     _require_accepted_retry(refusal(response))
                 return response
             except CallFailed as failure:
-                if failure.reason == Reason.LOGIN_EXPIRED and self._login and not logged_in_again:
-                    logged_in_again, self._metadata = True, ()
+                if failure.reason in LOGIN_REASONS and self._login and not logged_in_again:
+                    logged_in_again, self._must_log_in, self._metadata = True, True, ()
                     continue
                 is_transient = failure.code in TRANSIENT_CODES or failure.was_not_executed
                 is_uncertain = (is_transient and not failure.was_not_executed) or failure.code == "INTERNAL"
@@ -290,7 +295,7 @@ class FailoverClient:
         except CallFailed as failure:
             if failure.reason != Reason.AUTH_DISABLED:
                 raise
-            self._login = None
+        self._must_log_in = False
 
 
 def _to_driver_error(

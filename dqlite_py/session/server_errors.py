@@ -53,7 +53,15 @@ def describe_failure(failure: CallFailed) -> str:
 def too_large_error(failure: CallFailed) -> exceptions.DataError:
     """Return the error for a call that has failed with MESSAGE_TOO_LARGE."""
     sizes = re.search(r"\((\d+) vs\. (\d+)\)", failure.detail)
-    detail = f"{sizes[1]} bytes; the limit is {sizes[2]}" if sizes else failure.detail
+    return oversized_request_error(int(sizes[1]), int(sizes[2])) if sizes else _too_large_error(failure.detail)
+
+
+def oversized_request_error(size_bytes: int, max_bytes: int) -> exceptions.DataError:
+    """Return the error for a request that exceeds its server's limit."""
+    return _too_large_error(f"{size_bytes} bytes; the limit is {max_bytes}")
+
+
+def _too_large_error(detail: str) -> exceptions.DataError:
     return exceptions.DataError(
         f"the statement and its parameters are too large ({detail}). "
         "Write large values with blobopen(), or raise --max-request-bytes on the servers",

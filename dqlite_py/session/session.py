@@ -439,7 +439,10 @@ class Session:
     async def interrupt(self) -> None:
         """Interrupt the running statement, in the client and on the server. Thread-safe."""
         self.require_open()
-        self.servers.interrupt()
+        if isinstance(transaction := self._transaction, DeferredTransaction):
+            await transaction.interrupt()
+        else:
+            self.servers.interrupt()
         await self._writer.interrupt()
 
     async def close(self) -> None:

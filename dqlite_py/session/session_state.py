@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from functools import cache
-from sqlite3 import SQLITE_READONLY
+from sqlite3 import SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_READONLY, SQLITE_TOOBIG
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import Error, IntegrityError, OperationalError
@@ -25,6 +25,7 @@ QUERY_ONLY = "query_only"
 BUSY_TIMEOUT = "busy_timeout"
 MAX_BUSY_TIMEOUT_MS = (1 << 31) - 1  # as in SQLite
 MAX_LEADER_WAIT_MS = 5000  # a leader lets one attempt wait no longer for another writer
+_UNRECORDED_CODES = (SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_TOOBIG)
 STORED_PRAGMAS = frozenset((*CONNECTION_PRAGMAS, QUERY_ONLY, BUSY_TIMEOUT))
 
 
@@ -145,7 +146,8 @@ class SessionState:
     def record_failure(self, verb: str, error: Error) -> None:
         """Update the counters after a statement has failed. SQLite does not undo its effect on them."""
         state = self.state
-        self._changed |= error.reason_code == sql_pb2.TEMPORARY_LOST  # the leader has not applied the request's state
+        # The leader has not applied the request's state, or a replay will not.
+        self._changed |= error.reason_code == sql_pb2.TEMPORARY_LOST or error.sqlite_errorcode in _UNRECORDED_CODES
         if error.counters is not None:
             state.last_insert_rowid, state.changes, added = error.counters
             state.total_changes += added

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from sqlite3 import SQLITE_INTERRUPT
 from typing import Any
 
 import msgpack
@@ -18,7 +19,8 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.forks import CallOwnedByParent
-from dqlite_py.session.server_errors import describe_failure, too_large_error
+from dqlite_py.session.large_values import SEQUENCE_BYTES, SMALL_REQUEST_BYTES, split_request
+from dqlite_py.session.server_errors import describe_failure, oversized_request_error, too_large_error
 from dqlite_py.session.session_state import last_change_count
 from dqlite_py.session.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
@@ -47,7 +49,15 @@ class ReplayHistory:
         self._requests = self._size_bytes = 0
 
     def record(self, request: Request, response: Any) -> bool:
-        """Record a request. Return False, and forget everything, if the history has become too large."""
+        """Record a request. Return False, and forget everything, if the history has become too large.
+
+        An interrupted query is not recorded, because it had no effect and might not end in a replay. Nor
+        can a replay interrupt a write at the same point, so the result is False for that.
+        """
+        if response.HasField("error") and response.error.code == SQLITE_INTERRUPT:
+            while self.steps and self.steps[-1][1].HasField("function_calls"):
+                self.steps.pop()
+            return not (response.results or response.error.HasField("counters"))
         steps = _replay_steps(request, response)
         self.steps += steps
         self._size_bytes += request.ByteSize() + response.ByteSize()
@@ -156,6 +166,8 @@ class ClientTransaction:
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE_NUMBER  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
+        self._max_request_bytes = 0  # of the connected server; 0 if it has announced no limit
+        self._is_pending_unsent = False  # it may be too large for one message
         self._finished_requests = 0  # a statement's callbacks do not count
         self._history = ReplayHistory()
         self._replay_target: ClientTransaction | None = None  # an open transaction to replay in
@@ -177,7 +189,7 @@ class ClientTransaction:
         ``temporary_copy``. That message is cleared if the leader refuses it.
         """
         requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE_NUMBER)]
-        if first is not None:
+        if first is not None and first.ByteSize() <= SMALL_REQUEST_BYTES:  # otherwise the limit must be known
             first.sequence = BEGIN_SEQUENCE_NUMBER + 1
             requests.append(first)
         stream, response = await _open(servers, requests)
@@ -194,6 +206,8 @@ class ClientTransaction:
         begun.is_open, begun.are_reads_current = response.open, response.reads_hold
         begun._ignores_temporary = bool(begin.temporary_id) and not response.supports_temporary
         begun._sequence, begun._pending = requests[-1].sequence, first
+        begun._max_request_bytes = response.max_request_bytes
+        begun._is_pending_unsent = first is not None and len(requests) == 1
         return begun
 
     async def require_reads_current(self) -> None:
@@ -257,9 +271,34 @@ class ClientTransaction:
         Raises TransactionLost if the response to the previous request was never read.
         """
         self._require_idle()
-        self._pending, self.results = request, ()
-        with suppress(CallFailed):  # the stream raises the error again when the response is read
-            await self._send(request)
+        self._pending, self.results, self._is_pending_unsent = request, (), request.ByteSize() > SMALL_REQUEST_BYTES
+        if not self._is_pending_unsent:
+            with suppress(CallFailed):  # the stream raises the error again when the response is read
+                await self._send(request)
+
+    async def _exchange_large(self) -> Any:
+        """Send the pending request, in parts if the server needs that, and return its response.
+
+        Raises TransactionLost. If the request is refused for its size, that error is raised, and the
+        transaction continues as if the request had not been made.
+        """
+        request, max_bytes = self._pending, self._max_request_bytes
+        assert request is not None, "a response follows a request"
+        size_bytes, refusal = request.ByteSize() + SEQUENCE_BYTES, None
+        for message in (split_request(request, max_bytes) or ()) if 0 < max_bytes < size_bytes else [request]:
+            with suppress(CallFailed):  # the stream raises the error again when the response is read
+                await self._send(message)
+            response = await self._receive()
+            if message.HasField("value_part") and _is_unknown_request(response):
+                self.is_open = response.open  # an older leader ends an implicit transaction that is still empty
+                break
+            if not (message.HasField("value_part") and response.open):
+                return response
+            if response.HasField("error"):
+                refusal = response.error
+                break
+        self._pending = None
+        raise exceptions.from_statement_error(refusal) if refusal else oversized_request_error(size_bytes, max_bytes)
 
     def _require_idle(self) -> None:
         if self._pending is not None:
@@ -300,7 +339,7 @@ class ClientTransaction:
 
         Raises TransactionLost.
         """
-        response = await self._receive()
+        response = await (self._exchange_large() if self._is_pending_unsent else self._receive())
         self.is_open = response.open
         if response.HasField("error") and not self.is_open:
             error = exceptions.from_statement_error(response.error)

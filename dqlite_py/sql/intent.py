@@ -1,5 +1,5 @@
 """Tracking of whether a transaction only deletes data, so that deletions are still allowed when the
-disk is full.
+disk is full or the quota is exceeded.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from dqlite_py.user_sql.statements import StatementRunner
 
 # An upper bound for what one transaction adds to the idempotency records.
 _RECORDS_BYTES: Final = 4 << 20
+_MIN_DELETION_GROWTH_BYTES: Final = 1 << 20
 _ADD_NOTHING: Final = frozenset(("DROP", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK"))
 _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM {}
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""
@@ -28,8 +29,11 @@ class SqlWriteIntent:
     only.
     """
 
-    def __init__(self, *, has_quota: bool) -> None:
-        self.has_quota = has_quota
+    def __init__(self, quota_bytes: int) -> None:
+        self.set_quota(quota_bytes)
+        # Like ``_has_added`` and ``_may_add``, but for one request of a batch, and regardless of triggers.
+        self._request_has_added = self._request_may_add = False
+        self._deletion_growth_bytes = 0  # what the deletions of this transaction may add
         self.is_subject_to_budget = True
         self._has_added = False  # an earlier statement of the transaction may have added data
         self._may_add = False  # the latest statement may add data
@@ -39,11 +43,25 @@ class SqlWriteIntent:
         self._schema: int | None = None
         self._has_delete_trigger = self._logs_changes = False
 
+    def set_quota(self, quota_bytes: int) -> None:
+        """Apply a new quota, also to the open transaction; 0 means none. Any thread may call this."""
+        self.quota_bytes = quota_bytes
+        self._deletion_limit_bytes = 0  # set by the next DELETE
+
     def reset(self) -> None:
         """Forget the previous transaction."""
         self.is_subject_to_budget = True
         self._has_added = self._may_add = False
-        self._statements = None
+        self._statements, self._deletion_growth_bytes = None, 0
+
+    @property
+    def deletion_limit_bytes(self) -> int:
+        """The size up to which the current request may enlarge the database because it only deletes; else 0.
+
+        A full-text index records deletions in new pages, and a trigger can write anything. The limit is twice
+        the quota, or twice the size that the first DELETE found, so further deletions do not raise it.
+        """
+        return 0 if self._request_has_added or self._request_may_add else self._deletion_limit_bytes
 
     @property
     def only_deletes(self) -> bool:
@@ -54,15 +72,17 @@ class SqlWriteIntent:
     def quota_exempt_bytes(self) -> int:
         """An upper bound for the bytes in the database file that are exempt from its size quota.
 
-        These are the idempotency records, and the rows that this transaction adds to the change log
-        (the table behind change feeds).
+        These are the idempotency records, the allowance for deletions, and the rows that this transaction
+        adds to the change log (the table behind change feeds).
         """
-        records_bytes = self._stored_bytes + _RECORDS_BYTES
+        records_bytes = self._stored_bytes + _RECORDS_BYTES + self._deletion_growth_bytes
         if self._statements is None or not self._logs_changes:
             return records_bytes
         return records_bytes + self._statements.change_log_growth_bytes + change_log.MAX_STATEMENT_CHANGE_BYTES
 
-    def before_statement(self, session: SqlConnection, statements: StatementRunner, sql: str) -> None:
+    def before_statement(
+        self, session: SqlConnection, statements: StatementRunner, sql: str, *, begins_request: bool = False
+    ) -> None:
         """Record whether the statement that is about to run may add data to the database.
 
         An empty ``sql`` stands for a write that is not a statement, such as a blob write. A DELETE
@@ -70,22 +90,35 @@ class SqlWriteIntent:
         anything.
         """
         self._has_added |= self._may_add
-        if self.has_quota and self._statements is None:
+        is_first = begins_request or self._statements is None
+        self._request_has_added = not is_first and (self._request_has_added or self._request_may_add)
+        if self.quota_bytes and self._statements is None:
             self._stored_bytes = idempotency.idempotency_table_bytes(session)
         self._statements = statements
         analysis = analyze(sql)
         deletes = not self._has_added and analysis.first_word == "DELETE"
-        if deletes or self.has_quota:
+        frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
+        adds_nothing = frees_pages or analysis.first_word in _ADD_NOTHING
+        self._request_may_add = not (adds_nothing or analysis.verb == "DELETE")
+        if self.quota_bytes and analysis.verb in {"DELETE", "DROP"}:
+            self._allow_deletion_growth(session)
+        if deletes or self.quota_bytes:
             self._read_schema(session)
         if deletes:
             self._may_add = self._has_delete_trigger
         elif not self._has_added:
-            frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
-            self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING)
+            self._may_add = not adds_nothing
+
+    def _allow_deletion_growth(self, session: SqlConnection) -> None:
+        if not self._deletion_limit_bytes:
+            size_bytes = max(self.quota_bytes, database_size_bytes(session))
+            self._deletion_limit_bytes = size_bytes + max(size_bytes, _MIN_DELETION_GROWTH_BYTES)
+        self._deletion_growth_bytes = self._deletion_limit_bytes // 2
 
     def after_statement(self, *, writes: bool) -> None:
         """Record that the statement has succeeded. ``writes`` is false if it was a query."""
         self._may_add &= writes
+        self._request_may_add &= writes
 
     def _read_schema(self, session: SqlConnection) -> None:
         token = schema_hash(session)
@@ -94,3 +127,9 @@ class SqlWriteIntent:
             ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)
             self._has_delete_trigger, self._logs_changes = bool(has_trigger), bool(kept_bytes)
             self._schema = token
+
+
+def database_size_bytes(session: SqlConnection) -> int:
+    """Return the size of the database as the transaction sees it, free pages included."""
+    ((page_count,),), ((page_bytes,),) = session.execute("PRAGMA page_count"), session.execute("PRAGMA page_size")
+    return int(page_count * page_bytes)

@@ -21,7 +21,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
-from dqlite_py.sql.intent import SqlWriteIntent
+from dqlite_py.sql.intent import SqlWriteIntent, database_size_bytes
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
@@ -118,14 +118,13 @@ class SqlMachine:
 
         ``quota_bytes`` limits the database's size, including free pages; 0 means no limit.
         """
-        self._quota_bytes = quota_bytes
         self._last_index = 0  # the entry on which the current batch builds
         # Whether requests of the current batch may have written anything, and which tables.
         self._written: tuple[bool, TableSet] = False, NO_TABLES
         self._is_first_batch = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
         self.write_history = TableWriteHistory()
-        self.write_intent = SqlWriteIntent(has_quota=bool(quota_bytes))
+        self.write_intent = SqlWriteIntent(quota_bytes)
         self._next_change: asyncio.Future[None] | None = None
 
     def can_run_inline(self, command: SqlCommand) -> bool:  # noqa: ARG002 (the contract's shape)
@@ -264,12 +263,12 @@ class SqlMachine:
             may_write=True,
             registered=values.decode_registered_names(request),
         )
-        before_bytes = database_size_bytes(session) if self._quota_bytes else 0
+        before_bytes = database_size_bytes(session) if (intent := self.write_intent).quota_bytes else 0
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
         try:
             for statement in request.statements:
-                self.write_intent.before_statement(session, statements, statement.sql)
+                intent.before_statement(session, statements, statement.sql, begins_request=not response.results)
                 try:
                     result, encoded = encoder.run(statements, statement)
                 except StatementError as error:
@@ -282,7 +281,7 @@ class SqlMachine:
                     kept = statements.tables_written_despite(error)
                     writes, tables = writes or kept != NO_TABLES, union_tables(tables, kept)
                     continue
-                self.write_intent.after_statement(writes=result.may_have_written)
+                intent.after_statement(writes=result.may_have_written)
                 response.results.append(encoded)
                 writes |= result.may_have_written
                 tables = union_tables(tables, result.written_tables)
@@ -293,9 +292,9 @@ class SqlMachine:
                 response.results[-1].total_changes += written
         finally:  # a failed request also shares its transaction with other requests
             statements.reset_transaction_pragmas()
-        if writes and self._quota_bytes:
-            feed_bytes, deletes = statements.change_log_growth_bytes, self.write_intent.only_deletes
-            enforce_quota(session, self._quota_bytes, before_bytes, feed_bytes, deletes=deletes)
+        if writes and before_bytes:
+            feed_bytes = statements.change_log_growth_bytes
+            enforce_quota(session, intent.quota_bytes, before_bytes, feed_bytes, intent)
         return SqlOutcome(response, writes, tables)
 
     def capture_savepoint_state(self) -> tuple[bool, TableSet]:
@@ -364,9 +363,8 @@ class SqlMachine:
         """Do nothing, because this state machine has no in-memory copy of the database to reload."""
 
     def set_quota(self, quota_bytes: int) -> None:
-        """Apply a new quota, starting with the next request."""
-        self._quota_bytes = quota_bytes
-        self.write_intent.has_quota = bool(quota_bytes)
+        """Apply a new quota, also to a transaction that is open."""
+        self.write_intent.set_quota(quota_bytes)
 
 
 def _start_unless_ended(deadline: CpuDeadline) -> None:
@@ -422,14 +420,12 @@ def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T
         raise log_bug_as_internal_error(error) from error
 
 
-def database_size_bytes(session: SqlConnection) -> int:
-    """Return the size of the database as the transaction sees it, free pages included."""
-    ((page_count,),), ((page_bytes,),) = session.execute("PRAGMA page_count"), session.execute("PRAGMA page_size")
-    return int(page_count * page_bytes)
-
-
 def enforce_quota(
-    session: SqlConnection, quota_bytes: int, before_bytes: int, feed_growth_bytes: int = 0, *, deletes: bool = False
+    session: SqlConnection,
+    quota_bytes: int,
+    before_bytes: int,
+    feed_growth_bytes: int = 0,
+    intent: SqlWriteIntent | None = None,
 ) -> None:
     """Raise StatementError if a transaction has grown the database beyond its size quota.
 
@@ -437,8 +433,9 @@ def enforce_quota(
     Idempotency records do not count toward the size.
 
     The quota is relaxed if only the change log (the table behind change feeds) has grown. The
-    database may then exceed it by FEED_ALLOWANCE_BYTES. If the transaction also only ``deletes``,
-    any excess is allowed, so that a full database can be emptied.
+    database may then exceed it by FEED_ALLOWANCE_BYTES. If the transaction also only deletes,
+    any excess is allowed, so that a full database can be emptied. Other growth that deletions cause
+    is bounded by ``intent``.
     """
     if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
@@ -447,9 +444,11 @@ def enforce_quota(
         return
     # The command line of 0.2.0 matches "the database may have" to add its advice.
     limit = f"quota exceeded: the database may have at most {quota_bytes} bytes"
+    if intent is not None and quota_bytes + excess_bytes <= intent.deletion_limit_bytes:
+        return
     if after_bytes > before_bytes + feed_growth_bytes:
         raise whole_request_error(SQLITE_FULL, limit)
-    if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
+    if excess_bytes > FEED_ALLOWANCE_BYTES and not (intent is not None and intent.only_deletes):
         raise whole_request_error(
             SQLITE_FULL, f"{limit}, and its change log is too large: set a smaller size with PRAGMA change_log"
         )

@@ -21,7 +21,7 @@ from dqlite_py.sql.access import require_read_permission
 from dqlite_py.sql.admission import SqlAdmission
 from dqlite_py.sql.callbacks import CallingStatement
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sql.limits import SqlTimeLimits
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
@@ -44,6 +44,8 @@ class ReadTransaction:
         wait_for_consistency: Callable[[pb.QueryRequest], Awaitable[None]],
         limits: SqlTimeLimits,
     ) -> None:
+        self.id = b""  # by which its client interrupts it
+        self._latest_deadline: CpuDeadline | None = None
         self._limits = limits
         self._databases = databases
         self._auth_cache = auth_cache
@@ -119,6 +121,7 @@ class ReadTransaction:
         stream: ResultStream,
         calling: CallingStatement[None] | None = None,
     ) -> None:
+        self._latest_deadline = stream.cpu_deadline
         snapshot = self._snapshot or await self._take_snapshot(request, caller)
         if request.database != self._database:
             raise SnapshotLost
@@ -147,6 +150,11 @@ class ReadTransaction:
             self._resources = resources.pop_all()
         self._snapshot, self._database, self._version = snapshot, request.database, version_at(index)
         return snapshot
+
+    def interrupt(self) -> None:
+        """Make the running query fail with SQLITE_INTERRUPT, if there is one. The snapshot stays readable."""
+        if self._latest_deadline is not None:
+            self._latest_deadline.stopped = True
 
     def close(self) -> None:
         """Release the snapshot. Further calls do nothing."""

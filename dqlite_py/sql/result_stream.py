@@ -101,7 +101,7 @@ class ResultStream:
         self._now_s = now_s
         self._pause = pause
         self._pauses_s_left = MAX_TOTAL_PAUSE_S
-        self._cpu_deadline = CpuDeadline(request.timeout_ms, limit_s, tenant=tenant.name)
+        self.cpu_deadline = CpuDeadline(request.timeout_ms, limit_s, tenant=tenant.name)
         self._flow: StreamingQuery | None = None
         self._closed = False
         # Event loop only: the query's task, and an event set when it has rows or has ended.
@@ -134,14 +134,14 @@ class ResultStream:
         and permits it. Without ``flow``, they are all held back until the query ends.
         """
         self._restart()
-        self._cpu_deadline.start()
+        self.cpu_deadline.start()
         self._flow = flow
         request = self._request
         statement = request.statement
         statements = StatementRunner(
             session,
             is_late=self._is_late,
-            deadline=self._cpu_deadline,
+            deadline=self.cpu_deadline,
             max_result_bytes=0,
             state=values.decode_query_connection_state(request, self.version),
             registered=self.registered,
@@ -223,14 +223,14 @@ class ResultStream:
                 self._flush_chunk(now_s)
         elif self._produced_bytes and self._flow is not None and not self._flow.has_sent_rows:
             self._notify_consumer()  # the rows had to wait for space in the WALs
-        return self._cpu_deadline.is_expired()
+        return self.cpu_deadline.is_expired()
 
     def _flush_chunk(self, now_s: float) -> None:
         """Make the pending rows available to the client while the query continues."""
         self._enqueue_chunk()
         self._last_flush_s = now_s
         if not self._request.timeout_ms:
-            self._cpu_deadline.start()  # the query makes progress, so its time limit restarts
+            self.cpu_deadline.start()  # the query makes progress, so its time limit restarts
         self._notify_consumer()
 
     def _enqueue_chunk(self) -> None:
@@ -355,7 +355,7 @@ class ResultStream:
                 message, is_first, size_bytes = pb.QueryResponse(), False, 0
         error = self._error or self._interrupted()
         if error is not None:
-            message.error.CopyFrom(values.encode_error(error))
+            message.error.CopyFrom(values.encode_error(self.cpu_deadline.reword_error_if_cancelled(error)))
         if is_first or error is not None:
             yield message
 

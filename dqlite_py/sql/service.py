@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgpack
 
@@ -61,6 +62,7 @@ EXECUTE_CALL: Final = "sql.execute"
 INTERRUPT_CALL: Final = "sql.interrupt"
 READ_CALL: Final = "sql.read"
 _MAX_FORWARDED_RESULT_BYTES: Final = 16 << 20  # for a query that another member has forwarded
+_SNAPSHOT_ID_BYTES: Final = 16
 _INTERRUPT_S: Final = 1.0
 _CATCH_UP_S: Final = 2.0  # before a query with weak consistency reports that its database does not exist
 
@@ -100,7 +102,8 @@ class SqlService:
         # The leader's writes in flight, by database and idempotency key. A retry is queued behind
         # the original request.
         self._running: dict[tuple[str, str], dict[CpuDeadline, None]] = {}
-        self._pause = pause
+        self._pause, self._new_id = pause, new_id
+        self._read_transactions = WeakValueDictionary[bytes, ReadTransaction]()  # by ID
         self.admission = SqlAdmission()
         self._shares = WriterFairness(now_s, request_timeout_s)
         self.freshness = ReadFreshness(replica, now_s)
@@ -108,7 +111,7 @@ class SqlService:
         self._inline = InlineQueryRunner(replica, now_s, auth_cache)
         self.temporary_tables = TemporaryTables(replica, self._liveness, self.admission)
         self._transactions = LeaderTransactions(
-            replica, auth_cache, self._liveness, self._limits, self._shares, self.temporary_tables
+            replica, auth_cache, self._liveness, self._limits, self._shares, self.temporary_tables, self.admission
         )
         self.restores = RestoreService(
             replica,
@@ -321,7 +324,19 @@ class SqlService:
     def create_read_transaction(self) -> ReadTransaction:
         """Return a client's new read transaction on this member. The caller must close it."""
         databases, new_stream, wait = self._replica.databases, self._new_result_stream, self._wait_for_consistency
-        return ReadTransaction(databases, self._auth_cache, self.admission, new_stream, wait, self._limits)
+        transaction = ReadTransaction(databases, self._auth_cache, self.admission, new_stream, wait, self._limits)
+        transaction.id = self._new_id(_SNAPSHOT_ID_BYTES)
+        self._read_transactions[transaction.id] = transaction
+        return transaction
+
+    def interrupt_read_transaction(self, snapshot_id: bytes) -> bool:
+        """Interrupt the query of a read transaction, and return whether this member serves it.
+
+        Only the transaction's own client knows its random ID, so this needs no permission.
+        """
+        if (transaction := self._read_transactions.get(snapshot_id)) is not None:
+            transaction.interrupt()
+        return transaction is not None
 
     def query_unary(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
         """Run a short query and return its result in one response.

@@ -34,10 +34,11 @@ from dqlite_py.sql.access import (
     require_write_permission,
     unpack_caller,
 )
-from dqlite_py.sql.admission import tenant_of
+from dqlite_py.sql.admission import SqlAdmission, tenant_of
 from dqlite_py.sql.callbacks import UNEXPECTED_RESULT_ERROR, CallingStatement
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
+from dqlite_py.sql.large_values import LargeValues
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import (
     MAX_RESULT_BYTES,
@@ -75,7 +76,7 @@ T = TypeVar("T")
 
 TRANSACTION_BEGIN_CALL: Final = "sql.begin"
 TRANSACTION_STEP_CALL: Final = "sql.step"
-MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result
+MAX_PACKED_RESULT_BYTES: Final = 18 << 20  # per result, which can have a row of large values
 REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
 _CALLBACK_REQUESTS: Final = ("execute_with_callbacks", "function_result")
@@ -99,6 +100,8 @@ class _OpenTransaction:
     version: int  # the database's version when the transaction began
     is_tentative: bool  # it ends if its first statement does not compile
     temporaries: TransactionTemporaries
+    tenant: Tenant
+    large_values: LargeValues | None = None  # for the next statement
     user: str = ""  # the owner of the idempotency record
     has_written: bool = False
     tables: TableSet = NO_TABLES  # the tables that may have changed
@@ -189,7 +192,9 @@ class LeaderTransactions:
         limits: SqlTimeLimits,
         shares: WriterFairness,
         temporary_tables: TemporaryTables,
+        admission: SqlAdmission,
     ) -> None:
+        self._admission = admission
         self._temporary_tables = temporary_tables
         self._shares = shares
         self._liveness = liveness
@@ -236,6 +241,8 @@ class LeaderTransactions:
     def _forget(self, transaction_id: bytes) -> None:
         if (transaction := self._open.pop(transaction_id, None)) is not None:
             transaction.grant.close()
+            if transaction.large_values is not None:
+                transaction.large_values.close()
             if transaction.calling is not None:
                 transaction.calling.close()
 
@@ -329,6 +336,7 @@ class LeaderTransactions:
             version,
             begin.implicit,
             temporaries,
+            tenant,
             user=user,
         )
         assert isinstance(writer.machine, SqlMachine)
@@ -369,6 +377,8 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
             transaction.has_committed_rows = False
             run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
+            if transaction.large_values is not None or request.HasField("value_part"):
+                run = self._run_with_large_values
             self._executing.append(transaction_id)
             try:
                 with self.liveness_poller:  # waiting writers may give up before a poll of theirs has ended
@@ -386,6 +396,29 @@ class LeaderTransactions:
                     response = rolled_back_response()
             transaction.grant.raise_if_revoked()
         return encode_write_reply(self._replica, response)
+
+    async def _run_with_large_values(
+        self, transaction: _OpenTransaction, request: pb.TransactRequest
+    ) -> pb.TransactResponse:
+        """Store a part of a parameter, or run the statement that the stored parts belong to."""
+        large = transaction.large_values or LargeValues(self._admission.request_quota, transaction.tenant)
+        transaction.large_values = None
+        try:
+            if not request.HasField("value_part"):
+                large.move_into(request)
+                run = self._run_with_callbacks if request.WhichOneof("request") in _CALLBACK_REQUESTS else self._run
+                return await run(transaction, request)
+            large.add(request.value_part)
+            await transaction.writer.run(bool)  # the transaction is not idle
+            transaction.large_values = None if transaction.writer.has_ended else large
+            return rolled_back_response() if transaction.writer.has_ended else pb.TransactResponse(open=True)
+        except StatementError as error:
+            return pb.TransactResponse(error=values.encode_error(error), open=not transaction.writer.has_ended)
+        except TransactionEnded:
+            return rolled_back_response()
+        finally:
+            if transaction.large_values is None:
+                large.close()
 
     async def _run_with_callbacks(
         self, transaction: _OpenTransaction, request: pb.TransactRequest
@@ -499,8 +532,8 @@ class LeaderTransactions:
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)
             if transaction.has_written:
-                sizes = (database.quota_bytes, database.size_bytes, statements.change_log_growth_bytes)
-                enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
+                sizes = (machine.write_intent.quota_bytes, database.size_bytes, statements.change_log_growth_bytes)
+                enforce_quota(session, *sizes, machine.write_intent)
             if transaction.tables is None:
                 machine.stamp_sqlite_version_after_ddl(session)
             with writing_server_tables(session):

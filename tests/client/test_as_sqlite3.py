@@ -431,7 +431,7 @@ def test_an_oversized_value_raises_data_error_and_not_a_retryable_error(driver: 
         connection = driver.connect(autocommit=autocommit)
         connection.execute("CREATE TABLE IF NOT EXISTS file(content)")
         with pytest.raises(driver.module.DataError, match="--max-request-bytes"):
-            connection.execute("INSERT INTO file VALUES(?)", (bytes(6_000_000),))
+            connection.execute("INSERT INTO file VALUES(?)", (bytes(18_000_000),))
         connection.rollback()
         connection.execute("INSERT INTO file VALUES(zeroblob(6000000))")
         connection.commit()

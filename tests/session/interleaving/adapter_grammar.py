@@ -50,7 +50,7 @@ DEFINITIONS = (
 PRAGMAS = ("foreign_keys", "foreign_keys", "ignore_check_constraints")
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 WEIGHTS = {"read": 8, "write": 5, "begin": 4, "commit": 5, "rollback": 2}
-OPTIONAL_WEIGHTS = {"pragma": 5, "ddl": 2, "migrate": 1, "many": 2}
+OPTIONAL_WEIGHTS = {"pragma": 5, "ddl": 2, "migrate": 1, "many": 2, "interrupt": 1}
 KINDS = (*WEIGHTS, *OPTIONAL_WEIGHTS)
 
 

@@ -1,0 +1,46 @@
+"""The division of a statement whose parameters exceed the server's limit for a request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from dqlite_py.pb.sql_pb2 import Statement, Value
+from dqlite_py.pb.sql_pb2 import TransactRequest as Request
+
+SMALL_REQUEST_BYTES: Final = 500 << 10  # every server accepts this size, whatever its --max-request-bytes
+SEQUENCE_BYTES: Final = 16  # for the field that is set when a request is sent
+
+
+def split_request(request: Request, max_bytes: int) -> Iterator[Request] | None:
+    """Return the parts of the largest parameters, followed by the request without these.
+
+    Return None if that request would still exceed ``max_bytes``.
+    """
+    rest = Request()
+    rest.CopyFrom(request)
+    originals, values = _parameters(request), _parameters(rest)
+    excess_bytes, moved = rest.ByteSize() + SEQUENCE_BYTES - max_bytes, {}
+    for key in sorted(values, key=lambda key: -values[key].ByteSize()):
+        if excess_bytes > 0 and (kind := values[key].WhichOneof("kind")) in {"text", "blob"}:
+            values[key].CopyFrom(Value(text="") if kind == "text" else Value(blob=b""))
+            excess_bytes -= originals[key].ByteSize() - values[key].ByteSize()
+            moved[key] = originals[key]
+    return None if excess_bytes > 0 else _requests(moved, rest)
+
+
+def _parameters(request: Request) -> dict[int | str, Value]:
+    statement: Statement = request.execute if request.HasField("execute") else request.execute_with_callbacks.statement
+    if not statement.parameters:
+        return {}
+    return dict([*enumerate(statement.parameters[0].positional), *statement.parameters[0].named.items()])
+
+
+def _requests(values: dict[int | str, Value], rest: Request) -> Iterator[Request]:
+    for key, value in values.items():
+        data = value.blob or value.text.encode()
+        for start in range(0, len(data), SMALL_REQUEST_BYTES):
+            part = Request.ValuePart(name=key) if isinstance(key, str) else Request.ValuePart(position=key)
+            part.data = data[start : start + SMALL_REQUEST_BYTES]
+            yield Request(value_part=part)
+    yield rest
