@@ -26,6 +26,13 @@ TOKEN: Final = re.compile(f"{SPACE_OR_COMMENT}|{_WHOLE_QUOTED}|{IDENTIFIER_CHARA
 NUMBER: Final = (
     rf"(?>0[xX][0-9a-fA-F]++|(?>[0-9]++\.?[0-9]*+|\.[0-9]++)(?>[eE][-+]?[0-9]++)?)(?!{IDENTIFIER_CHARACTER})"
 )
+VARIABLE: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHARACTER}(?>{IDENTIFIER_CHARACTER}|::)*+(?:\([^\t-\r )]*+\))?"
+# Unlike in TOKEN, a blob, a parameter and the operator || are one token each.
+TOKEN_PATTERN: Final = re.compile(
+    rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
+    rf"|{QUOTED}|{VARIABLE}|{IDENTIFIER_CHARACTER}++|\|\||\S)",
+    re.DOTALL | re.ASCII,
+)
 
 _NEXT_TOKEN: Final = re.compile(
     rf"{SPACES_AND_COMMENTS}(;{EMPTY_STATEMENTS}\Z|{NUMBER}|{_WHOLE_QUOTED}|{IDENTIFIER_CHARACTER}++|==|.|\Z)",
@@ -87,6 +94,15 @@ def tokens(sql: str) -> Iterator[re.Match[str]]:
 def token_texts(sql: str) -> Iterator[str]:
     """Return the text of each token of ``sql``, except for white space and comments."""
     return (token.group() for token in tokens(sql))
+
+
+def tokenize(sql: str) -> list[str]:
+    """Split ``sql`` into tokens as SQLite does, omitting white space and comments.
+
+    Equal tokens are one object, because a statement can have millions of them.
+    """
+    known: dict[str, str] = {}
+    return [known.setdefault(token, token) for found in TOKEN_PATTERN.finditer(sql) if (token := found[1])]
 
 
 def leading_tokens(sql: str, count: int) -> list[str]:

@@ -6,10 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from dqlite_py.sqltext.lexer import COMMENT, IDENTIFIER_CHARACTER, QUOTED
+from dqlite_py.sqltext.lexer import COMMENT, IDENTIFIER_CHARACTER, QUOTED, VARIABLE
 
 MAX_VARIABLES: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
-VARIABLE: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHARACTER}(?>{IDENTIFIER_CHARACTER}|::)*+(?:\([^\t-\r )]*+\))?"
 # The text up to the next parameter, and that parameter. The second group is empty at the end of the text.
 UP_TO_VARIABLE: Final = re.compile(
     rf"((?>[ ,()]++|{QUOTED}|{COMMENT}|\ufeff|(?!\$){IDENTIFIER_CHARACTER}++|(?!{VARIABLE}).)*+)({VARIABLE}|\Z)",

@@ -10,7 +10,8 @@ import apsw
 from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.writers import schema_source
-from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer, tokenize
+from dqlite_py.sqltext.lexer import tokenize
+from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer
 
 MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 _MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20  # per connection

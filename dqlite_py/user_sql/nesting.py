@@ -15,8 +15,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from dqlite_py.sqltext.lexer import COMMENT, IDENTIFIER_CHARACTER, QUOTED
-from dqlite_py.sqltext.parameters import VARIABLE
+from dqlite_py.sqltext.lexer import tokenize
 
 MAX_STATEMENT_DEPTH: Final = 6000
 MAX_SCHEMA_DEPTH: Final = 9000
@@ -35,20 +34,6 @@ _VIRTUAL_TABLE_DEPTH: Final = 10
 _CONTENT: Final = re.compile(r"content=([^,]*?)(?:,|\)\Z|\Z)")
 _NO_QUOTES: Final = str.maketrans("", "", "\"'`[]")
 _DEFINES: Final = ("as", "materialized")  # before the body of a CTE or a generated column
-TOKEN_PATTERN: Final = re.compile(
-    rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
-    rf"|{QUOTED}|{VARIABLE}|{IDENTIFIER_CHARACTER}++|\|\||\S)",
-    re.DOTALL | re.ASCII,
-)
-
-
-def tokenize(sql: str) -> list[str]:
-    """Split ``sql`` into tokens as SQLite does, omitting white space and comments.
-
-    Equal tokens are one object, because a statement can have millions of them.
-    """
-    known: dict[str, str] = {}
-    return [known.setdefault(token, token) for found in TOKEN_PATTERN.finditer(sql) if (token := found[1])]
 
 
 def is_too_deep(sql: str) -> bool:
