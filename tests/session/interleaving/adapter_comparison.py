@@ -13,12 +13,11 @@ from pathlib import Path
 
 import dqlite_py
 from tests.session.interleaving.accepted import Accepted
-from tests.session.interleaving.adapter_grammar import QUERIES, SCHEMA
+from tests.session.interleaving.adapter_grammar import QUERIES, SCHEMA, WRITE_KINDS
 from tests.session.interleaving.adapters import ADAPTER_CLASSES
 from tests.session.interleaving.model import has_with, open_file
 from tests.session.interleaving.steps import SQLITE_BUSY, Client, Difference, Outcome, Step, ordered
 
-WRITE_KINDS = ("write", "many", "ddl", "migrate")
 LOCKING_LEVELS = ("IMMEDIATE", "EXCLUSIVE")
 _DATABASE_NUMBERS = count()
 

@@ -51,6 +51,7 @@ PRAGMAS = ("foreign_keys", "foreign_keys", "ignore_check_constraints")
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 WEIGHTS = {"read": 8, "write": 5, "begin": 4, "commit": 5, "rollback": 2}
 OPTIONAL_WEIGHTS = {"pragma": 5, "ddl": 2, "migrate": 1, "many": 2, "interrupt": 1}
+WRITE_KINDS = ("write", "many", "ddl", "migrate")
 KINDS = (*WEIGHTS, *OPTIONAL_WEIGHTS)
 
 
@@ -60,8 +61,13 @@ def generate(seed, adapter):
     weights = {kind: weight * random.choice((1, 3)) for kind, weight in (WEIGHTS | optional).items()}
     connection, steps = 0, []
     settings = tuple(Settings(random.choice(LEVELS[adapter])) for _ in range(2))
+    is_report = random.random() < 0.3  # one connection only reads, and the other commits each of its writes
     for number, kind in enumerate(random.choices(list(weights), list(weights.values()), k=STEPS)):
         connection ^= random.random() < 0.3
+        if is_report and kind in WRITE_KINDS:
+            steps += [Step(1, kind, **_arguments(random, kind, number)), Step(1, "commit")]
+            continue
+        connection *= not is_report
         if kind == "begin" and random.random() < 0.5:  # most blocks of real programs start with a query
             steps.append(Step(connection, kind))
             steps.append(Step(connection, "read", random.choice(QUERIES)))
@@ -69,7 +75,7 @@ def generate(seed, adapter):
         if kind == "migrate" and random.random() < 0.8:
             steps.append(Step(connection, "pragma", "PRAGMA foreign_keys = OFF"))
         steps.append(Step(connection, kind, **_arguments(random, kind, number)))
-    return Program(seed, adapter, frozenset(optional), settings, tuple(steps))
+    return Program(seed, adapter, frozenset([*optional, *["report"] * is_report]), settings, tuple(steps))
 
 
 def _arguments(random, kind, number):

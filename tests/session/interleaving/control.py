@@ -60,8 +60,17 @@ ADAPTER_FAULTS = {  # of 0.4.0
         *("sqlite3", "migrate", "^(rows|contents)"),
         r"(c.): Settings\(level='IMMEDIATE'.*\1 read[^\n]*\n\1 pragma PRAGMA foreign_keys = OFF",
     ),
-    "atomic() has no snapshot": ("django", "", "^rows at: c. read", _BOTH_DEFERRED, r"(c.) begin\n\1 read.*\1 read"),
-    "a nested read-only block conflicts": ("django", "", "^conflict without a cause at: c. begin.*517", _BOTH_DEFERRED),
+    "atomic() has no snapshot": (
+        "django",
+        "report",
+        "^rows at: c. read",
+        _BOTH_DEFERRED,
+        r"(c.) begin\n\1 read.*\1 read",
+    ),
+    "a nested read-only block conflicts": (
+        *("django", "report", "^conflict without a cause at: c. begin.*517", _BOTH_DEFERRED),
+        r"c0 begin\nc0 read[^\n]*\n(c1 [^\n]*\n)+c0 begin",
+    ),
     "Ctrl-C in executemany drops rows": ("sqlite3", "many", "^(rows|contents)", r"many \(KeyboardInterrupt"),
 }
 
