@@ -19,7 +19,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple, TypeAlias
+from weakref import WeakKeyDictionary
 
 import apsw
 
@@ -42,13 +44,18 @@ VERSION_STAMP_PREFIX: Final = "_dqlite_sqlite_"
 # For all indexes of a database, which must fit in one transaction.
 MAX_REINDEX_BYTES: Final = 32 << 20
 _INDEXES: Final = """
-    SELECT i.name, i.tbl_name, i.rootpage, i.sql FROM sqlite_schema i
+    SELECT i.rowid, CAST(coalesce(i.sql, i.name) AS BLOB), CAST(t.sql AS BLOB) FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
-    WHERE i.type = 'index' AND i.name NOT GLOB '_dqlite_*' AND (
+    WHERE i.type = 'index' AND i.name NOT GLOB '_dqlite_*'"""
+_IF_COMPUTED: Final = """
+    SELECT i.name, i.tbl_name, i.rootpage, i.sql FROM sqlite_schema i WHERE i.rowid = ? AND (
         EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') WHERE cid = -2)
         OR EXISTS (SELECT 1 FROM temp.pragma_index_list(i.tbl_name, 'main') l WHERE l.name = i.name AND partial)
         OR EXISTS (SELECT 1 FROM temp.pragma_index_xinfo(i.name, 'main') x
             JOIN temp.pragma_table_xinfo(i.tbl_name, 'main') c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
+# The indexes on ordinary columns in the schema that each connection has last examined, as hashes of their
+# own and their tables' definitions. The verdict depends on nothing else.
+_PLAIN_INDEXES: Final[WeakKeyDictionary[apsw.Connection, set[int]]] = WeakKeyDictionary()
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
 _VIRTUAL: Final = "SELECT 1 FROM {} WHERE type = 'table' AND rootpage = 0 LIMIT 1"
 # A trigger may call changes() directly or through a view.
@@ -100,7 +107,7 @@ class VersionDependentIndex(NamedTuple):
 def version_dependent_indexes(session: Connection) -> list[VersionDependentIndex]:
     """Return the indexes whose content may depend on the SQLite version."""
     indexes = []
-    for name, table, root_page, sql in session.execute(_INDEXES).fetchall():
+    for name, table, root_page, sql in _computed_indexes(session):
         columns = session.execute(_COLUMNS, (table,)).fetchall()
         generated = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
         texts = {column.lower(): _is_text(kind) for column, kind, _ in columns}
@@ -111,6 +118,20 @@ def version_dependent_indexes(session: Connection) -> list[VersionDependentIndex
         inputs = tuple(column for column, _, _ in columns if uses_generated or column.lower() in words)
         indexes.append(VersionDependentIndex(name, table, root_page, sql, inputs))
     return indexes
+
+
+def _computed_indexes(session: Connection) -> list[tuple[str, str, int, str]]:
+    """Return the name, table, root page and SQL of each index with an expression, a condition or a generated column."""
+    known, plain, computed = _PLAIN_INDEXES.get(session, ()), set(), []
+    with closing(session.execute(_INDEXES)) as indexes:  # while it is open, the inner queries see the same schema
+        for rowid, sql, table_sql in indexes:
+            key = hash((sql, table_sql))
+            if key not in known and (rows := session.execute(_IF_COMPUTED, (rowid,)).fetchall()):
+                computed += rows
+            else:
+                plain.add(key)
+    _PLAIN_INDEXES[session] = plain
+    return computed
 
 
 def _is_text(kind: str) -> bool:

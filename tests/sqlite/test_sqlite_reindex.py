@@ -177,3 +177,11 @@ def test_indexes_that_need_a_clients_function_are_left_alone(tmp_path: Path) -> 
         with closing(apsw.Connection(str(tmp_path / "db"))) as leader:
             assert reindex.rebuild_stale_indexes(leader) == []
         assert owner.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_an_index_is_examined_again_when_its_table_is_redefined() -> None:
+    session = apsw.Connection(":memory:")
+    for column, count in (("b", 0), ("b AS (a || '')", 1), ("b", 0)):
+        session.execute(f"DROP TABLE IF EXISTS t; CREATE TABLE t(a, {column}); CREATE INDEX i ON t(b)")
+        assert len(reindex.version_dependent_indexes(session)) == count
+    session.close()
