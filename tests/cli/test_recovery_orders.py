@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from itertools import count
 from random import Random
 
@@ -73,7 +72,7 @@ def act_at_random(world: World, random: Random) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_no_order_of_commands_and_faults_leaves_two_clusters_serving(seed: int) -> None:
-    random, created = Random(seed), Counter[int]()
+    random, created = Random(seed), set()
     for _ in range(60):
         world = World(random.choice([2, 3, 3, 5]))
         for node in random.sample([*world.nodes.values()], random.randrange(len(world.nodes))):
@@ -89,8 +88,8 @@ def test_no_order_of_commands_and_faults_leaves_two_clusters_serving(seed: int) 
         settle(world)
         dismiss_old_members(world)
         assert len(world.serving()) <= 1
-        created[min(len(world.members) - 1, 2)] += 1
-    assert len(created) == 3, "the runs must include refusals, recoveries and competing recoveries"
+        created.add(len(world.members) > 1)
+    assert len(created) == 2, "some runs must end with a recovery, and some without"
 
 
 @pytest.mark.sampled
@@ -139,3 +138,30 @@ def test_an_early_rejoin_does_not_hide_a_healthy_majority_from_a_reset() -> None
     settle(world)
     assert_one_whole_cluster(world)
     assert world.serving() == {1}
+
+
+def test_the_later_of_two_restores_that_missed_each_other_stops_and_rejoins() -> None:
+    world = World(2)
+    first, second = world.nodes.values()
+    second.service.runs = False
+    slow = Command(world, first, Operation.RESTORE)
+    while first.cluster_id == 1 or first.announcement:
+        slow.step()
+    assert type_command(world, second, Operation.RESTORE).outcome == "done"
+    settle(world)
+    assert "rejoin n2" in slow.outcome.reason
+    assert world.serving() == {second.cluster_id}
+    type_command(world, first, Operation.REJOIN, "n2")
+    assert_one_whole_cluster(world)
+
+
+def test_a_recovered_server_does_not_rejoin_the_cluster_that_it_replaced() -> None:
+    world = World(2)
+    first, second = world.nodes.values()
+    second.is_on = False
+    type_command(world, first, Operation.RESET)
+    second.boot()
+    rejoin = Command(world, first, Operation.REJOIN, "n2")
+    while first.is_busy:
+        rejoin.step()
+    assert (type(rejoin.outcome), first.cluster_id, first.service) == (StartRefused, 2, Unit())

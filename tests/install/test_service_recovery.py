@@ -52,6 +52,7 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
         f"dqlite-py service restore {ROOT_HOME}/good.zip --identity ''": "empty value",
         f"dqlite-py service restore {ROOT_HOME}/good.zip --until noon-ish": "noon-ish",
         f"dqlite-py service restore {ROOT_HOME}/bad.zip": "bad.zip",
+        "dqlite-py service reset": "only voter",
         "dqlite-py service rejoin": "--server URL",
         REJOIN: "cannot reach the cluster",
         "dqlite-py service rejoin --server https://127.0.0.1:2379": "nothing was changed",
@@ -60,8 +61,6 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
     }.items():
         assert text in refusal(machine, command), command
     assert machine.check_output("systemctl show -p MainPID dqlite-py") == pid  # it was not even stopped
-    assert "was started again" in refusal(machine, "dqlite-py service reset")
-    machine.wait_until_ready()
     assert rows(machine) == [1]
     machine.check_output("systemctl stop dqlite-py")
     assert "remains stopped" in refusal(machine, "dqlite-py service reset")

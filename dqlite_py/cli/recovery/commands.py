@@ -15,7 +15,7 @@ from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
 from dqlite_py.cli.installer.steps import say, warn
-from dqlite_py.cli.recovery import announcements, member_files, procedures, unit_settings
+from dqlite_py.cli.recovery import member_files, procedures, unit_settings
 from dqlite_py.cli.recovery.holds import Holds
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.rejoin import RecoveredCluster
@@ -98,9 +98,8 @@ def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], time
 
 
 def _say_members(machine: InstalledMachine) -> None:
-    status = announcements.query(machine.current_url(machine.config.member.advertise_peer_urls), machine.token)
-    names = ", ".join(sorted(printable(member["name"]) for member in status.get("members", ())))
-    members = f" Its members are: {names}." if names else ""
+    names = ", ".join(sorted(printable(member["name"]) for member in machine.running_members()))
+    members = f" Members so far: {names}." if names else ""
     say(f"This machine is a member of the recovered cluster {member_files.cluster_id(machine.directory):x}.{members}")
 
 
@@ -108,6 +107,7 @@ def _say_how_to_add_members(machine: InstalledMachine) -> None:
     _say_members(machine)
     layout, url = machine.layout, shlex.quote(machine.current_url(machine.config.member.advertise_client_urls))
     option = " --k3s" if not layout.instance and unit_drop_in(layout).exists() else layout.option
-    say(f"To add a new machine, run on it: dqlite-py service install{option} --server {url} --token TOKEN")
-    say(f"`{layout.name} service token` prints TOKEN. Boot an old member only while it can reach this server.")
     say(f"On each old server and witness that is not rejoining yet, run: {machine.rejoin_command()}")
+    say("If one of them is off, boot it only while it can reach this server.")
+    say(f"On a new machine, with the TOKEN that `{layout.name} service token` prints here, run:")
+    say(f"  dqlite-py service install{option} --server {url} --token TOKEN")

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -172,6 +172,11 @@ class InstalledMachine:
         if time.monotonic() >= self._deadline_s:
             raise StartRefused(reason=f"gave up after waiting {self._timeout_s:g} s (--timeout) for {condition}")
         time.sleep(POLL_INTERVAL_S)
+
+    def running_members(self) -> list[dict[str, Any]]:
+        """Return the service's member list; [] unless it runs and has the installer's certificates."""
+        status = announcements.query(self.current_url(self.config.member.advertise_peer_urls), self.token)
+        return list(status["members"]) if status.get("cluster_id") == member_files.cluster_id(self.directory) else []
 
     def current_url(self, advertised: Sequence[str]) -> str:
         """Return the first of this member's configured URLs, with the address to which it has moved since."""

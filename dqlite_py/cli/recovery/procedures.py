@@ -146,7 +146,7 @@ def _wait_for_peers(machine: Machine, progress: Progress) -> None:
         running = [one.name for one in others if one.is_listening]
         if not running or progress.operation is Operation.RESET:
             return
-        machine.wait(f"{', '.join(running)} to stop", f"On each of these machines, run: {machine.rejoin_command()}")
+        machine.wait(", ".join(running), f"On each of these machines, run: {machine.rejoin_command()}")
         is_first_look = False
 
 

@@ -12,7 +12,7 @@ from dqlite_py.cli.recovery import member_files
 from dqlite_py.cli.recovery.decisions import Announcement, Operation, Progress
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.server_command import ServerCommand
-from dqlite_py.errors import DqliteError
+from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.journal.datadir import RESET_FILE, RESET_FLAG_FILE, ROLLBACK_FILE
 from dqlite_py.system.ownership import as_owner_of
 from dqlite_py.version import PRODUCT_VERSION
@@ -30,7 +30,9 @@ class Reset:
         self._flags = flags
 
     def check(self, _progress: Progress, /) -> None:
-        """Validate the flags."""
+        """Validate the flags. The server also refuses a cluster of one, but only after it was stopped."""
+        if len(self._machine.running_members()) == 1:
+            raise StartRefused(reason="this server is already the only voter of its cluster, so no reset is needed")
         self._server.run([*self._flags, "--check-config"])
 
     def prepare(self, _progress: Progress, /) -> Announcement:
