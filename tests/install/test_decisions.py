@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from dqlite_py.cli.installer.checks import check
 from dqlite_py.cli.installer.facts import Cluster, Command, Contact
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, bootstrap_key, derived_secret
@@ -226,6 +227,14 @@ def test_a_member_refuses_a_wrong_token_but_accepts_the_one_from_before_a_rotati
         Situation("--token=mistyped", service=service).decide()
 
 
+def test_the_token_of_a_repeated_join_is_judged_after_the_cluster_is_read() -> None:
+    """If it belongs to another cluster, that is the more useful refusal."""
+    facts = Situation(f"{JOIN}-mistyped", service=member(JOIN)).facts()
+    check(facts)
+    with pytest.raises(StartRefused, match="token rotate"):
+        check(replace(facts, cluster=Cluster(Contact.UNREACHABLE), is_cluster_read=True))
+
+
 def test_only_a_join_without_k3s_waits_for_an_unreachable_cluster() -> None:
     assert not Situation(JOIN, cluster=Cluster(Contact.UNREACHABLE)).decide().is_join
     with pytest.raises(StartRefused, match="cannot reach"):
@@ -289,6 +298,11 @@ def test_k3s_may_not_take_the_virtual_ip_as_its_own(setting: str) -> None:
         Situation("--k3s --cluster-init --virtual-ip=10.0.0.100", k3s=k3s_with({setting: "10.0.0.100"})).decide()
 
 
+def test_the_machines_only_address_is_refused_as_a_virtual_ip() -> None:
+    with pytest.raises(StartRefused, match="choose an unused one"):
+        Situation("--k3s --cluster-init --virtual-ip=10.0.0.2").decide()
+
+
 def migration(config: dict[str, str], words: str = "") -> Decision:
     k3s = k3s_with(config, own_data=Datastore.ETCD, stored_token="secret")
     return Situation(f"--k3s --cluster-init --migrate {words}", k3s=k3s).decide()
@@ -318,7 +332,7 @@ ETCD_SETTINGS = {
     "etcd-snapshot-retention": "10",
     "etcd-snapshot-schedule-cron": "@every 6h",
     "etcd-arg": "quota-backend-bytes=8000000000\nlog-level=debug",
-    "etcd-snapshot-dir": "/root/snapshots",
+    "etcd-snapshot-dir": "/srv/private/snapshots",
     "etcd-expose-metrics": "true",
     "etcd-s3-config-secret": "name",
     "etcd-s3-skip-ssl-verify": "true",

@@ -111,7 +111,8 @@ def _check_cluster(facts: Facts) -> None:
             _check_listed_peers(facts)
         elif facts.is_asked_to_join:
             _check_membership(facts, servers)
-        _check_token(facts)
+        if facts.is_cluster_read or not facts.is_asked_to_join:  # the token may be that of another cluster
+            _check_token(facts)
     elif cluster.contact is Contact.REFUSED:
         option = facts.settings.layout.option
         raise StartRefused(reason=f"{cluster.detail}; `dqlite-py service token{option}` prints the token on a server")

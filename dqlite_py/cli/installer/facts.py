@@ -114,6 +114,7 @@ class Facts:
     service: Service = field(default_factory=Service)
     k3s: K3sFacts | None = None  # None unless the service has or gets a k3s
     cluster: Cluster = field(default_factory=Cluster)
+    is_cluster_read: bool = False  # the checks also run before that
 
     @property
     def is_asked_to_join(self) -> bool:

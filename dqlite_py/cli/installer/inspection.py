@@ -139,7 +139,7 @@ def with_cluster(facts: Facts) -> Facts:
     """Return the facts with those that other machines provide."""
     from dqlite_py.cli.installer.cluster_facts import read_cluster  # it needs installed packages
 
-    facts = replace(facts, cluster=read_cluster(facts))
+    facts = replace(facts, cluster=read_cluster(facts), is_cluster_read=True)
     if not (facts.k3s and facts.sets_up_k3s):
         return facts
     migration, k3s, state = migration_of(facts), facts.k3s.config, facts.cluster.k3s

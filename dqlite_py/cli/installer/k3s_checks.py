@@ -21,6 +21,8 @@ def check_k3s(facts: Facts) -> None:
         raise StartRefused(reason=f"--k3s-installer: cannot read {path}")
     assert facts.k3s is not None
     _require_suitable_k3s(facts, facts.k3s)
+    if facts.host.network.interface_with(address := facts.request.virtual_ip):  # the member would have no address left
+        check_virtual_ip(address, "", facts.host.network, facts.host.keepalived, ())
     if migration := migration_of(facts):
         _check_migration(migration, facts, facts.k3s)
 

@@ -67,12 +67,14 @@ def _run(command: Command, request: Request, program: Program, layout: Layout, s
         facts = replace(inspection.read_machine(command, request, source or program, layout), program=program)
         choices = check(facts)  # a mistake should not wait for a server
         validate(choices.settings)
+        if has_asked := needs_consent(facts):  # facts about other machines could become stale during the question
+            _get_consent(facts, choices)
         if is_real:
             require_root()
             facts = inspection.with_cluster(facts)
             choices = check(facts)
-        messages.announce(facts, choices)
-        _get_consent(facts)
+        if not has_asked:
+            messages.announce(facts, choices)
         if is_real and not has_directory:
             locked.enter_context(exclusive(layout))
             if layout.token_file.exists() or layout.record_file.exists():
@@ -84,12 +86,13 @@ def _run(command: Command, request: Request, program: Program, layout: Layout, s
         messages.say_what_next(facts, choices.settings)
 
 
-def _get_consent(facts: Facts) -> None:
-    if facts.k3s and needs_consent(facts):
-        found = f"k3s on this machine has data in {facts.k3s.config.datastore.value}"
-        say(f"{found}. A migration {k3s_migration.EFFECT}.\nMigrate it now? [y/N]")
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise StartRefused(reason="the migration was declined, and nothing was changed")
+def _get_consent(facts: Facts, choices: Choices) -> None:
+    assert facts.k3s is not None
+    messages.announce(facts, choices)
+    found = f"k3s on this machine has data in {facts.k3s.config.datastore.value}"
+    say(f"{found}. A migration {k3s_migration.EFFECT}.\nMigrate it now? [y/N]")
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise StartRefused(reason="the migration was declined, and nothing was changed")
 
 
 def _print(facts: Facts, choices: Choices) -> Facts:
