@@ -303,7 +303,8 @@ def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupI
     inventory = BackupLister(place, identities).list()
     if not inventory.unreadable and not any(True for _ in inventory.snapshots()):
         click.echo(
-            f"no snapshots in {printable(place)}: check --dir. Only files named NAME-MEMBER-UNIXTIME.zip are listed.",
+            f"no snapshots in {printable(place)}: none has been saved yet, or they are in another --dir. "
+            "Only files named NAME-MEMBER-UNIXTIME.zip are listed.",
             err=True,
         )
     return inventory
