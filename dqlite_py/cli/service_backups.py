@@ -85,7 +85,7 @@ def find_all_backups(directory: str) -> list[str]:
     service = service_backups() if _is_default_directory() else None
     if service is None:
         return [with_credentials(directory)]
-    return [_use_destination(service), *filter(_has_snapshots, [directory])]
+    return [_use_destination(service), *([os.path.abspath(directory)] if _has_snapshots(directory) else [])]
 
 
 def _use_destination(service: ServiceBackups) -> str:

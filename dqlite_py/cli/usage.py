@@ -101,6 +101,8 @@ def _print_summary(result: Mapping[str, Any], largest: str) -> None:
     click.echo(f"Writes:    {format_count(total['recent_writes'])} since revision {result['recent_after_revision']}")
     if result["restricted"]:
         click.echo("Keys that you may not read are not counted.")
+    elif result["prefix"] and not (total["keys"] or total["history_versions"]):
+        click.echo("No key has this prefix. Run the command without --prefix to see the existing ones.")
     if largest:
         click.echo(f"{largest}.")
 

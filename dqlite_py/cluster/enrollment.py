@@ -131,7 +131,7 @@ def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
     unsupported = EnrollmentFailed(
         url,
         EnrollmentFailureReason.UNSUPPORTED,
-        "the server runs a version before 0.3.0, or does not use the installer's certificates",
+        "the server is not dqlite-py 0.3.0 or newer, or does not use the installer's certificates",
     )
     if not endpoint.uses_tls or endpoint.is_unix:
         raise unsupported

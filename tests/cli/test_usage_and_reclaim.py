@@ -183,6 +183,7 @@ def test_a_snapshot_has_the_same_report_as_its_cluster(server: ServerProcess, cl
         server.client.put(key, VALUE)
     assert r"\x1b[2J\n\u202e" in cli(server, "usage")
     assert r"\xff\x1b]0;title\x07" in cli(server, "usage", "--prefix=\udcff")
+    assert "--prefix" in cli(server, "usage", "--prefix=registry")
     server.client.put(b"large", VALUE * 5)
     server.client.compact(server.client.put(b"many/0", b"").header.revision - 1)
     for order, first in (("size", "large"), ("keys", "many/"), ("writes", "many/")):

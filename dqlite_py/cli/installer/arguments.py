@@ -121,7 +121,8 @@ def parse_set(arguments: Sequence[str], environment: Mapping[str, str]) -> Reque
     """Parse the arguments of ``service set``. Raises the errors of ``parse_install``."""
     given = Flags(tuple(_normalize(arguments)))
     for word in given.only(f"k3s|{_K3S_OPTIONS}|source|token|token-file"):
-        raise StartRefused(reason=f"--{name_of(word)} is not a saved setting; pass it to `dqlite-py service install`")
+        command = "dqlite-py service install" + (" --k3s" if word in given.only(_K3S_OPTIONS) else "")
+        raise StartRefused(reason=f"`service set` cannot change --{name_of(word)}; pass it to `{command}`")
     return _request(given, environment)
 
 

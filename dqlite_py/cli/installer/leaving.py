@@ -58,12 +58,16 @@ def uninstall(layout: Layout, program: Program, *, with_data: bool, may_return: 
                 time.sleep(_CANCEL_TIME_S)
         carry_out([marker, *leftovers, *removal_steps(layout, program, with_data=with_data)], is_dry_run=is_dry_run)
     if not with_data:
-        say(f"Kept the data in {layout.state}, and the token and certificates in {layout.settings}.")
+        say(f"The data stays in {layout.state}, and the token and certificates in {layout.settings}.")
     if has_k3s:
         say("k3s is still configured for this datastore, and does not work on this machine without it.")
+        if with_data:
+            say("`k3s-uninstall.sh` removes k3s with its containers and local volumes.")
     if departure.stays_member:
         say("If this server is still a member of a cluster, it counts toward the quorum.")
         say(f"To remove it, run '{layout.name} member remove {shlex.quote(name)}' on another server.")
+    if is_dry_run:
+        say("This dry run changed nothing.")
 
 
 def _depart(layout: Layout, *, with_data: bool, is_dry_run: bool) -> Departure:

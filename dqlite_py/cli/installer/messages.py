@@ -102,12 +102,14 @@ def _k3s_join_command(settings: Settings, request: Request) -> str:
 def say_what_next(facts: Facts, settings: Settings) -> None:
     """Print the result of ``service install``, and the next step."""
     layout, me = settings.layout, f"{command_name(os.environ)}{settings.layout.option}"
+    if facts.request.is_dry_run:
+        say("This dry run changed nothing, and checked nothing against other machines. A real run would end with:")
     if settings.is_witness:
         say(f"This witness serves no clients. Check its health at http://localhost:{settings.port + 2}/health.")
     elif facts.sets_up_k3s:
         if virtual_ip := choose_virtual_ip(facts):
             say(f"kubectl and agents reach the Kubernetes API at the virtual IP {virtual_ip}.")
-        say("k3s runs on this datastore. High availability needs three servers. To add one, run this on its machine:")
+        say("k3s runs on this datastore. If the cluster has fewer than three servers, run this on a new machine:")
         say(f"  {_k3s_join_command(settings, facts.request)}")
     elif settings.config_file:
         say(f"The server's settings are in {settings.config_file}. After changing a path there, run '{me}' again.")

@@ -77,7 +77,7 @@ def _report(commits: Iterable[list[Step]], options: KeyRestoreOptions, repetitio
             events += len(steps) - len(listed)
             click.echo("".join(_line(step, options) for step in listed), nl=False)
             if not options.dry_run and any(step.writes for step in steps):
-                _say(f"Committed: {format_count(counts[Action.RESTORE] + counts[Action.REPLACE])} so far")
+                _say(f"Committed keys: {format_count(counts[Action.RESTORE] + counts[Action.REPLACE])}")
     except (DqliteError, CallRefused, KeyboardInterrupt):
         if counts and not options.dry_run:
             _say(f"The restore is incomplete. Repeat {repetition} to finish it.")

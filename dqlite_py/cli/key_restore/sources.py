@@ -84,8 +84,10 @@ class SourceFinder:
             return found
         places = " or ".join(one.path for one in backups)
         places = f"the cluster's history or its backups in {places}" if is_default else places
+        is_unscoped = self.selection.kind and not (self.selection.is_namespace or self.selection.namespace)
+        hint = "pass --namespace if the object was not in 'default', " if is_unscoped else ""
         raise RestoreRefused(
-            reason=f"found no state from before a deletion of {self.selection} in {places}. Check the name, or "
+            reason=f"found no state from before a deletion of {self.selection} in {places}. Check the name, {hint}or "
             "select a state with a snapshot file, --until, --revision or --timeline"
         )
 

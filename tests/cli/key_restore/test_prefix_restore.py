@@ -87,6 +87,7 @@ def test_a_key_above_the_request_limit_does_not_stop_the_others(cluster):
         ("--namespace=typo", 1, "typo"),
         ("--namespace=a/b", 2, "--namespace"),
         ("--namespace=", 2, "--namespace"),
+        ("--object=deployment/web", 1, "--namespace"),
         ("--object=web", 2, "KIND/NAME"),
         ("--prefix=k --namespace=a", 2, "--namespace"),
         ("--prefix=k --database=a", 2, "--database"),
