@@ -85,7 +85,7 @@ def _read_service(settings: Settings, saved: Flags) -> Service:
         peer_urls=None if peer_urls is None else tuple(peer_urls),
         foreign_files=_foreign_files(layout) if layout.instance else (),
         has_k3s=not layout.instance and unit_drop_in(layout).exists(),
-        is_joining=layout.join_marker.exists(),
+        is_joining=layout.join_marker.exists() and not (find_unit_file(K3S_UNIT) and _is_k3s_ready()),
         was_removed_with_package=layout.reinstall_marker.exists(),
     )
 
@@ -144,7 +144,7 @@ def with_cluster(facts: Facts) -> Facts:
         return facts
     migration, k3s, state = migration_of(facts), facts.k3s.config, facts.cluster.k3s
     # A joining machine cannot tell its own cluster from a stranger before it has read the record.
-    is_unknown = state is None and bool(facts.settings.configured.value("server"))
+    is_unknown = state is None and bool(facts.settings.configured.value("server") or facts.settings.listed_peer_urls)
     is_new = facts.request.virtual_ip not in ("", ((state and state.record) or {}).get(VIRTUAL_IP)) and not is_unknown
     is_taken = is_new and is_virtual_ip_taken(
         facts.request.virtual_ip, facts.host.network, api_url=k3s.api_url, k3s_server_directory=k3s.server_directory

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer import restore
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, K3s, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, Program, read_record
 from dqlite_py.cli.installer.membership import accepts_connections, former_cluster_file, other_peer_urls
@@ -96,7 +97,8 @@ def _other_etcd_urls(migration: Migration) -> list[str]:
     from dqlite_py.transfer.etcd_file import open_snapshot  # it needs installed packages
 
     directory = migration.retired_etcd if migration.retired_etcd.exists() else migration.etcd
-    own_name = (directory / "name").read_text().strip()
+    if not (own_name := read_text(directory / "name").strip()):
+        raise StartRefused(reason=f"{directory}/name is missing or empty, so the data of embedded etcd is incomplete")
     with open_snapshot(str(directory / "member/snap/db"), skip_hash_check=True) as bolt:
         members = [json.loads(value) for _, value in bolt.bucket(b"members")]
     return [url for member in members if member.get("name") != own_name for url in member["peerURLs"]]
