@@ -29,7 +29,7 @@ help:
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
 	@echo "make django         run Django's own database tests on three members (an hour)"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
-	@echo "make k3s            set up, upgrade and recover three real k3s servers by the manual (fifteen minutes)"
+	@echo "make k3s            set up, upgrade and recover real k3s nodes by the manual (an hour); K3S='-k witness' selects"
 	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
 	@echo "make mutants        check that a test detects each deliberate bug of tests/mutants"
