@@ -550,7 +550,7 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
         survivor = "the survivor with the highest committed index"
     return (
         f"start the missing members. If they are permanently lost, reset {survivor} to a one-member cluster: run "
-        "`dqlite-py service reset` on its machine or, if install.sh did not install it, stop it and run it once "
+        "`dqlite-py service reset` on its machine or, if it is not an installed service, stop it and run it once "
         f"with `--cluster-reset` (see {RECOVERY_PAGE})"
     )
 
