@@ -508,7 +508,7 @@ def delete_command(names: Sequence[str], directory: str) -> None:
 
     Each NAME is a file name in --dir, as shown by `dqlite-py snapshot list`.
     """
-    directory = find_backups(directory)
+    directory = keep_directory(directory)
     present = {found.name: found for found in snapshot_names.list_snapshots(directory)}
     if unknown := [name for name in names if name not in present]:
         raise SnapshotRefused(

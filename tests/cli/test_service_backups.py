@@ -35,6 +35,7 @@ def test_commands_read_the_backups_of_the_service_unless_the_working_directory_h
     install(monkeypatch, destination, mirror)
     monkeypatch.chdir(tmp_path)
     assert str(destination) in run("prune", "--retention=1")[1]
+    assert str(destination) in run("delete", "a-n1-7.zip", code=1)[1]
     listing, notes = run("list")
     assert ("a-n1-7" in listing, str(destination) in notes) == (True, True)
     assert "a-n1-7" not in run("list", "--dir=.")[0]
