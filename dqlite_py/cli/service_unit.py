@@ -75,7 +75,7 @@ def find_unit_file(name: str) -> Path | None:
         path = systemctl("show", "--property=FragmentPath", "--value", name).strip()
     except StartRefused:
         return None
-    return Path(path) if path else None
+    return Path(path) if os.path.exists(path) else None  # k3s's uninstaller deletes its unit after the reload
 
 
 def _show(name: str) -> list[tuple[str, str]]:
