@@ -158,9 +158,10 @@ async def _build_and_run(
 def _removed_error(config: ServerConfig) -> MemberRemoved:
     how = "with --server and --token, and without --cluster-init" if may_create_cluster_alone(config) else "again"
     return MemberRemoved(
-        reason=f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, move "
-        f"{config.member.data_dir} away and start it {how}. After a reset or a rollback, an installed service needs "
-        "only `dqlite-py service rejoin --server URL`"
+        reason=f"{MEMBER_REMOVED_MESSAGE}; after a reset or a rollback, an installed service needs `dqlite-py service "
+        "rejoin --server URL`. Otherwise, to let this server join again as a new member, move "
+        f'{config.member.data_dir} away and start it {how}. To undo a mistaken reset, see "Wrong orders and returning '
+        'machines" in docs/disaster-recovery.md'
     )
 
 
