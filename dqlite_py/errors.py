@@ -149,7 +149,7 @@ class InvariantBroken(Fatal):
 class StartRefused(DqliteError):
     """The server cannot start. ``reason`` is one line with the cause and the remedy."""
 
-    FIELDS = ("reason",)
+    FIELDS: ClassVar[tuple[str, ...]] = ("reason",)
     MESSAGE = "{reason}"
     reason: str
 
