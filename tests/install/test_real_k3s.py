@@ -110,7 +110,9 @@ def rotation(cluster: Cluster) -> None:
     with writing(cluster.ledger, cluster.machines, ["configmaps"]):
         status = cluster.type_section("Rotate the secrets encryption key")
     assert "reencrypt_finished" in status
-    assert "All hashes match" in status
+    # The last server annotates its node shortly after its start.
+    first = cluster.machines[0]
+    eventually(lambda: "All hashes match" in first.run("k3s secrets-encrypt status").stdout, "one key", TIMEOUT_S, 1.0)
     assert encryption_key(cluster) != old_key
 
 
