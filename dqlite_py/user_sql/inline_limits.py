@@ -31,7 +31,9 @@ _REFUSED_FUNCTIONS: Final = {
 # One step of a full-text or geometric query can take any time.
 _ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")
 # These would return different results without views and modules, or with refused functions.
-NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "module_list", "quick_check", "table_list"))
+NON_INLINE_PRAGMAS: Final = frozenset(
+    ("function_list", "integrity_check", "module_list", "quick_check", "table_list", "trusted_schema")
+)
 
 
 class InlineLimitsAuthorizer(Protocol):

@@ -107,6 +107,10 @@ def test_the_servers_integrity_check_distrusts_the_schema():
         assert trusting.execute("SELECT text FROM source").fetchall() == [(None,)]
 
 
+def test_every_connection_reports_a_trusted_schema(connection):
+    assert first_rows(connection, "PRAGMA trusted_schema") == {(1,)}
+
+
 def test_vacuum_frees_pages_and_returns_no_rows(connect):
     connection = connect(autocommit=True)
     connection.executescript("CREATE TABLE file AS SELECT zeroblob(100000); DELETE FROM file")
