@@ -1,4 +1,4 @@
-"""What a refused or failed installation leaves behind on real systemd machines."""
+"""The state of real systemd machines after a refused or failed installation."""
 
 from __future__ import annotations
 

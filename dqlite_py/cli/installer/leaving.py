@@ -1,4 +1,4 @@
-"""What ``service uninstall`` does: it leaves the cluster as ``departure`` decides, and removes the service."""
+"""``service uninstall``, which leaves the cluster as ``departure`` decides, and removes the service."""
 
 from __future__ import annotations
 
