@@ -3,6 +3,9 @@
 Three members run in this process, and a profile hook records every call of a product function that a
 request causes. The table shows the median repetition, which excludes timers and heartbeats. A jump is a
 call from one file into another. ``--way put`` prints the calls of one request, indented by depth.
+
+The ways whose names begin with ``further-`` send 64 requests at once, and report the cost of one further
+request in such a batch.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
@@ -23,9 +27,11 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 import dqlite_py
+from bench.batch_client import BatchClient
 from dqlite_py.auth.state import SQL_KEY_PREFIX
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.pb import sql_pb2 as sql
 from harness.etcd_client import EtcdClient, Login, prefix_end
 from harness.processes import eventually
 
@@ -41,6 +47,7 @@ _PERIODIC_THREAD: Final = "sql-watchdog"
 _LOGIN: Final = Login("app", "password")
 _FLAGS: Final = {"heartbeat-interval": 300, "election-timeout": 3000, "bcrypt-cost": 4}
 _WARM_UP_REQUESTS: Final = 4
+_BATCH_REQUESTS: Final = 64
 _VALUE: Final = b"v" * 256
 
 
@@ -60,6 +67,21 @@ class CallTrace:
     def handoffs(self) -> int:
         """The number of jobs that were handed to another thread."""
         return sum(function == _HANDOFF for _, _, function in self.calls)
+
+    def per_request(self, requests: int) -> CallTrace:
+        """Return the share of one request in this trace of several.
+
+        Each function's count is rounded separately. This leaves out the work that is done once per
+        batch, so the result does not depend on whether the server formed one batch or a few.
+        """
+        totals = Counter(call[1:] for call in self.calls)
+        remaining = {function: round(total / requests) for function, total in totals.items()}
+        share = CallTrace(jumps=round(self.jumps / requests), statements=round(self.statements / requests))
+        for call in self.calls:
+            if remaining[call[1:]]:
+                remaining[call[1:]] -= 1
+                share.calls.append(call)
+        return share
 
 
 class CallRecorder:
@@ -155,6 +177,20 @@ class Way(NamedTuple):
     name: str
     request: Callable[[], object]
     roles: dict[str, str]  # by member
+    concurrent_requests: int = 1  # that ``request`` sends
+
+
+def _update_request(key: bytes, revision: int) -> rpc.TxnRequest:
+    """Return the transaction with which kube-apiserver updates an object."""
+    return rpc.TxnRequest(
+        compare=[rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)],
+        success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=_VALUE))],
+        failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
+    )
+
+
+def _statement(text: str, parameter: sql.Value) -> sql.Statement:
+    return sql.Statement(sql=text, parameters=[sql.Parameters(positional=[parameter])])
 
 
 _LEADER: Final = {"n1": "leader"}
@@ -220,6 +256,9 @@ class TracedCluster:
         """Yield each kind of request, first without and then with authentication. Call this only once."""
         yield from self._key_ways(None)
         yield from self._sql_ways("")
+        yield from self._batched_updates()
+        yield from self._batched_inserts()
+        yield from self._concurrent_selects()
         self._enable_authentication()
         for way in chain(self._key_ways(_LOGIN), self._sql_ways(f"{_LOGIN.name}:{_LOGIN.password}@")):
             yield way._replace(name=way.name + WITH_AUTHENTICATION)
@@ -233,14 +272,9 @@ class TracedCluster:
         with follower.watch(None) as events:
             events.watch_key(key, prev_kv=True, start_revision=revision + 1)
 
-            def update() -> None:  # as kube-apiserver does
+            def update() -> None:
                 nonlocal revision
-                request = rpc.TxnRequest(
-                    compare=[rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)],
-                    success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=_VALUE))],
-                    failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
-                )
-                revision = leader.txn(request).header.revision
+                revision = leader.txn(_update_request(key, revision)).header.revision
                 assert next(events).events[0].kv.mod_revision == revision
 
             yield Way("update", update, {**_LEADER, "n2": "the watching follower"})
@@ -261,13 +295,71 @@ class TracedCluster:
 
             yield Way("transaction", transfer, roles)
 
+    def _batched_updates(self) -> Iterator[Way]:
+        prefix = b"/registry/pods/"
+        revisions = {prefix + b"%d" % number: 0 for number in range(_BATCH_REQUESTS)}
+        with (
+            closing(BatchClient(self._addresses[1], "/etcdserverpb.KV/Txn")) as client,
+            self._client(2, None).watch(None) as events,
+        ):
+            events.watch_key(prefix, range_end=prefix_end(prefix), prev_kv=True)
+
+            def update() -> None:
+                client.send(_update_request(key, revision) for key, revision in revisions.items())
+                for key, response in zip(revisions, map(rpc.TxnResponse.FromString, client.receive()), strict=True):
+                    assert response.succeeded
+                    revisions[key] = response.header.revision
+                while next(events).events[-1].kv.mod_revision < max(revisions.values()):
+                    pass
+
+            roles = {**_LEADER, "n2": "the forwarding follower", "n3": "the watching follower"}
+            yield Way("further-update", update, roles, _BATCH_REQUESTS)
+
+    def _batched_inserts(self) -> Iterator[Way]:
+        statement, numbers = _statement("INSERT INTO one (b) VALUES (?)", sql.Value(text="some text")), count(1)
+        request = partial(sql.ExecuteRequest, database="calls", statements=[statement], connection=sql.Connection())
+        with closing(BatchClient(self._addresses[0], "/dqlite.v1.SQL/Execute")) as client:
+            client.send([request()])
+            version = sql.ExecuteResponse.FromString(client.receive()[0]).version
+
+            def insert() -> None:
+                number = next(numbers)
+                keys = (f"{version}:seq:{driver:032x}:{number:016x}" for driver in range(_BATCH_REQUESTS))
+                client.send(request(idempotency_key=key) for key in keys)
+                assert all(sql.ExecuteResponse.FromString(response).results for response in client.receive())
+
+            yield Way("further-insert", insert, _LEADER, _BATCH_REQUESTS)
+
+    def _concurrent_selects(self) -> Iterator[Way]:
+        statement = _statement("SELECT balance FROM account WHERE id = ?", sql.Value(integer=1))
+        with ExitStack() as stack:
+            clients = [
+                stack.enter_context(closing(BatchClient(self._addresses[0], "/dqlite.v1.SQL/Read")))
+                for _ in range(_BATCH_REQUESTS)
+            ]
+
+            def select(request: sql.QueryRequest) -> None:
+                for client in clients:
+                    client.send([request])
+                for client in clients:
+                    assert not sql.QueryResponse.FromString(client.receive()[0]).HasField("error")
+
+            for level in ("local", "linearizable"):
+                query = sql.QueryRequest(
+                    database="calls", statement=statement, consistency=level.upper(), packs_rows=True
+                )
+                yield Way(f"further-{level}-select", partial(select, query), _LEADER, _BATCH_REQUESTS)
+
     def repeat(self, way: Way) -> Iterator[dict[str, CallTrace]]:
         """Send a request endlessly, after a warm-up, and yield the trace of each role."""
         for _ in range(_WARM_UP_REQUESTS):
             self.recorder.record(way.request)
         while True:
             traces = self.recorder.record(way.request)
-            yield {role: traces.get(member, CallTrace()) for member, role in way.roles.items()}
+            yield {
+                role: traces.get(member, CallTrace()).per_request(way.concurrent_requests)
+                for member, role in way.roles.items()
+            }
 
 
 @contextmanager
