@@ -21,8 +21,8 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.sql.integrity_check import supervised_problems
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.system.tls.expiry import CertificateValidity
-from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10

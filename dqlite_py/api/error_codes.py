@@ -15,7 +15,7 @@ from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.sql import feed, idempotency
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.webhooks.refusals import InvalidWebhook, WebhookNotFound
 
 __all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_error_of", "grpc_status_of"]

@@ -16,8 +16,8 @@ from dqlite_py.sql import values
 from dqlite_py.sql.admission import SMALL_RESULT_BYTES, ResultMemory, SqlAdmission
 from dqlite_py.sql.machine import MAX_RESULT_BYTES
 from dqlite_py.sql.transactions import rolled_back_response
+from dqlite_py.sqlite.statement_errors import SQLITE_TOOBIG
 from dqlite_py.sqltext import DML_VERBS, analyze
-from dqlite_py.user_sql.statements import SQLITE_TOOBIG
 
 MAX_TRANSACTION_RESULTS_BYTES: Final = 32 << 20
 MAX_TRANSACTION_WAIT_S: Final = 1.0  # for memory; the transaction holds the write lock meanwhile

@@ -10,13 +10,14 @@ from typing import Any, Final, TypeVar
 import apsw
 
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sqlite.statement_errors import SQLITE_ERROR, StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext import Pragma, analyze
 from dqlite_py.sqltext.lexer import TOKEN_PATTERN
 from dqlite_py.user_sql.authorizer import MAX_STATEMENT_BYTES, Authorizer
 from dqlite_py.user_sql.connection_limits import MAX_VALUE_BYTES, schema_text_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import SQLITE_ERROR, StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline
 from dqlite_py.backup.rewind import replay_from_snapshot
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotRefused
 from dqlite_py.backup.timeline_reader import TimelineReader
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 
 # Only damaged page trees count. The other findings of SQLite's integrity check, such as a row that
 # violates its CHECK, were in the database before it was backed up.

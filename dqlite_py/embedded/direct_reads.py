@@ -20,16 +20,12 @@ from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.values import has_adapter
 from dqlite_py.sql.callbacks import decode_registrations
 from dqlite_py.sql.values import decode_callback_names, decode_connection_state, encode_error
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext import Analysis
 from dqlite_py.user_sql.app_functions import AppFunctions
-from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE, ConnectionState
+from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
 from dqlite_py.user_sql.programs import NeedsCallbacks
-from dqlite_py.user_sql.statements import (
-    DEFAULT_CONNECTION_STATE,
-    DirectQueryResult,
-    StatementError,
-    run_direct_query,
-)
 
 # Types that SQLite binds directly. The session converts or refuses all others.
 NATIVE_VALUE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from dqlite_py import sqltext
 from dqlite_py.kv.store import fetch_first_row
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.user_sql.statements import SQLITE_ERROR, SQLITE_FULL, StatementError
+from dqlite_py.sqlite.statement_errors import SQLITE_ERROR, SQLITE_FULL, StatementError
 
 MAX_INDEXES: Final = 16  # each index slows down every put
 # Creating an index scans the database for seconds and blocks writes.

@@ -26,7 +26,7 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import Extensions, Mismatch
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 
 T = TypeVar("T")
 

@@ -20,6 +20,7 @@ from dqlite_py.sql import values
 from dqlite_py.sql.limits import SqlTimeLimits
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.readers import is_read_cancelled
+from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE
 from dqlite_py.system.time_slices import release_slice
 from dqlite_py.user_sql.client_functions import (
     MAX_FUNCTIONS,
@@ -31,7 +32,6 @@ from dqlite_py.user_sql.client_functions import (
     Method,
     Registration,
 )
-from dqlite_py.user_sql.statements import SQLITE_MISUSE
 
 T = TypeVar("T")
 

@@ -14,8 +14,9 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext import analyze
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 
 # Beyond these limits, waiting for the commit is cheaper than a second run.
 MAX_RESULT_BYTES: Final = 64 << 10

@@ -33,8 +33,9 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.versions import version_at
+from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE
+from dqlite_py.user_sql.direct_query import run_direct_query
 from dqlite_py.user_sql.programs import NeedsCallbacks
-from dqlite_py.user_sql.statements import DEFAULT_CONNECTION_STATE, run_direct_query
 from dqlite_py.user_sql.table_access import TableSet
 
 ITERATION_BUDGET_S: Final = 0.002  # after this, no further query starts in the same iteration

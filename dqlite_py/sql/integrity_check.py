@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.user_sql.integrity import database_problems
 
 
 def supervised_problems(must_end: Callable[[], bool], connection: Any) -> list[str]:

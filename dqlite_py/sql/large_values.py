@@ -7,7 +7,7 @@ from typing import Final
 from dqlite_py.loop.tenants import FairQuota, Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.machine import whole_request_error
-from dqlite_py.user_sql.statements import SQLITE_MISUSE, SQLITE_NOMEM, SQLITE_TOOBIG
+from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE, SQLITE_NOMEM, SQLITE_TOOBIG
 
 MAX_VALUES_BYTES: Final = 17 << 20  # of one statement: a value of 16 MiB, and the rest of its row
 _VALUE_OVERHEAD_BYTES: Final = 256

@@ -18,10 +18,10 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.released_errors import INTERRUPTED
 from dqlite_py.sqlite.readers import current_read_cancellation_check
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import TimeSlicedJob, wait_for_slice
-from dqlite_py.user_sql.statements import SQLITE_INTERRUPT, StatementError
 
 # Less than any request timeout, which would end the wait with an unknown outcome.
 MAX_BUSY_TIMEOUT_MS: Final = 5000

@@ -26,22 +26,22 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.authorizer import schema_hash, writing_server_tables
-from dqlite_py.user_sql.programs import NeedsCallbacks
-from dqlite_py.user_sql.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
-from dqlite_py.user_sql.statements import (
+from dqlite_py.sqlite.statement_errors import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_FULL,
     SQLITE_INTERNAL,
     SQLITE_INTERRUPT,
     SQLITE_NOMEM,
     SQLITE_TOOBIG,
-    ExecutionResult,
+    ChangeCounters,
     StatementError,
-    StatementRunner,
     abandoned_statement_error,
 )
+from dqlite_py.user_sql import change_log
+from dqlite_py.user_sql.authorizer import schema_hash, writing_server_tables
+from dqlite_py.user_sql.programs import NeedsCallbacks
+from dqlite_py.user_sql.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
+from dqlite_py.user_sql.statements import StatementRunner
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
 T = TypeVar("T")
@@ -383,7 +383,7 @@ def _end_request(statements: StatementRunner, results: Sequence[pb.Result]) -> i
     except StatementError as error:
         if len(results) == 1:  # the rows of its triggers still count
             added, rowid = results[0].total_changes - results[0].rows_affected, results[0].last_insert_rowid
-            error.counters = ExecutionResult(total_changes=added, last_insert_rowid=rowid)
+            error.counters = ChangeCounters(total_changes=added, last_insert_rowid=rowid)
         raise
 
 

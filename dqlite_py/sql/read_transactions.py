@@ -26,7 +26,7 @@ from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.sqlite.readers import current_cancellation
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 
 
 class ReadTransaction:

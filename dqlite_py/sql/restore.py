@@ -36,15 +36,15 @@ from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.machine import SqlOutcome, call_with_bugs_as_sql_errors
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.replacement import ReplacementSource
-from dqlite_py.user_sql.authorizer import writing_server_tables
-from dqlite_py.user_sql.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
-from dqlite_py.user_sql.statements import (
+from dqlite_py.sqlite.statement_errors import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_ERROR,
     SQLITE_FULL,
     SQLITE_MISUSE,
     StatementError,
 )
+from dqlite_py.user_sql.authorizer import writing_server_tables
+from dqlite_py.user_sql.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
 
 RESTORE_STEP_CALL: Final = "sql.restore"
 RESTORE_ABORT_CALL: Final = "sql.restore.abort"

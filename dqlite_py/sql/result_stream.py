@@ -31,9 +31,10 @@ from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sql.versions import version_at
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_TOOBIG, StatementError
 from dqlite_py.system import time_slices
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.user_sql.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG, Row, StatementError, StatementRunner
+from dqlite_py.user_sql.statements import Row, StatementRunner
 from dqlite_py.user_sql.table_access import TableSet
 
 FIRST_CHUNK_BYTES: Final = 8 << 10  # each later chunk may be twice as large

@@ -53,9 +53,9 @@ from dqlite_py.sql.vacuum import SubmitCommand, is_vacuum, vacuum_in_steps
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import Postponed, WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
+from dqlite_py.sqlite.statement_errors import SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.index_rewrite import rewrite_indexed_expressions
-from dqlite_py.user_sql.statements import SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
 from dqlite_py.user_sql.virtual_tables import VirtualTableSource, connect_virtual_tables
 
 EXECUTE_CALL: Final = "sql.execute"

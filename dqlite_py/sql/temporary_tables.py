@@ -27,19 +27,13 @@ from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
+from dqlite_py.sqlite.statement_errors import SQLITE_ABORT, SQLITE_FULL, SQLITE_MISUSE, StatementError
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.writers import PrivateWriter
 from dqlite_py.user_sql.authorizer import SQLITE_TABLE_PREFIX, schema_hash
 from dqlite_py.user_sql.idle_connections import shrink_idle_connection, used_schema_bytes
-from dqlite_py.user_sql.statements import (
-    SQLITE_ABORT,
-    SQLITE_FULL,
-    SQLITE_MISUSE,
-    StatementError,
-    StatementRunner,
-    never_late,
-)
+from dqlite_py.user_sql.statements import StatementRunner, never_late
 
 RELEASE_CALL: Final = "sql.release_temporary"
 CONNECTION_BYTES: Final = 256 << 10  # the memory of an idle connection, without its schema

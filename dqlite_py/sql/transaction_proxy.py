@@ -22,7 +22,7 @@ from dqlite_py.sql.client_liveness import ClientLiveness
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sql.transactions import TRANSACTION_BEGIN_CALL, TRANSACTION_STEP_CALL, rolled_back_response
-from dqlite_py.user_sql.statements import SQLITE_MISUSE, StatementError
+from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE, StatementError
 
 _ABORT_TIMEOUT_S: Final = 1.0
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())

@@ -52,14 +52,7 @@ from dqlite_py.sql.machine import (
 from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporaries
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
-from dqlite_py.sqlite.supervisor import roll_back_transaction
-from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.sqlite.writers import is_private
-from dqlite_py.user_sql.authorizer import writing_server_tables
-from dqlite_py.user_sql.client_functions import guarded, has_client_functions
-from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.user_sql.statements import (
+from dqlite_py.sqlite.statement_errors import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_AUTH,
     SQLITE_FULL,
@@ -67,9 +60,15 @@ from dqlite_py.user_sql.statements import (
     SQLITE_MISUSE,
     SQLITE_TOOBIG,
     StatementError,
-    StatementRunner,
-    never_late,
 )
+from dqlite_py.sqlite.supervisor import roll_back_transaction
+from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
+from dqlite_py.sqlite.writers import is_private
+from dqlite_py.user_sql.authorizer import writing_server_tables
+from dqlite_py.user_sql.client_functions import guarded, has_client_functions
+from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
+from dqlite_py.user_sql.statements import StatementRunner, never_late
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
 T = TypeVar("T")

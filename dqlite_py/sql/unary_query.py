@@ -8,14 +8,9 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
 from dqlite_py.user_sql.programs import NeedsCallbacks
-from dqlite_py.user_sql.statements import (
-    SQLITE_INTERRUPT,
-    SQLITE_MISUSE,
-    SQLITE_TOOBIG,
-    StatementError,
-    StatementRunner,
-)
+from dqlite_py.user_sql.statements import StatementRunner
 
 MAX_SHORT_RESULT_BYTES: Final = 64 << 10
 MAX_SHORT_CPU_S: Final = 0.01

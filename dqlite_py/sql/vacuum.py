@@ -14,8 +14,8 @@ from typing import Final
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.machine import SqlCommand, SqlOutcome
+from dqlite_py.sqlite.statement_errors import SQLITE_FULL, StatementError
 from dqlite_py.user_sql.authorizer import rewrite_for_replication
-from dqlite_py.user_sql.statements import SQLITE_FULL, StatementError
 
 SubmitCommand = Callable[[SqlCommand], Awaitable[SqlOutcome]]
 _MAX_STEP_PAGES: Final = 512  # half of the writer's page cache

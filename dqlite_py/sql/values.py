@@ -10,20 +10,12 @@ from typing import Final
 import msgpack
 
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, ChangeCounters, StatementError
 from dqlite_py.sqltext import fold_case
 from dqlite_py.system.time_slices import wait_if_slice_expired
-from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE, ConnectionState
 from dqlite_py.user_sql.programs import RegisteredNames
-from dqlite_py.user_sql.statements import (
-    DEFAULT_CONNECTION_STATE,
-    SQLITE_BUSY,
-    ExecutionResult,
-    Parameters,
-    Row,
-    StatementError,
-    StatementRunner,
-    Value,
-)
+from dqlite_py.user_sql.statements import ExecutionResult, Parameters, Row, StatementRunner, Value
 from dqlite_py.user_sql.table_access import TableSet
 
 _VALUES_PER_SLICE: Final = 1000
@@ -177,7 +169,7 @@ def encode_row_into(message: pb.Row, row: Row) -> int:
     return size_bytes
 
 
-def encode_counters(result: ExecutionResult, message: pb.Result) -> pb.Result:
+def encode_counters(result: ChangeCounters, message: pb.Result) -> pb.Result:
     """Encode the change counters of a statement into ``message``, and return it."""
     message.rows_affected, message.total_changes = result.rows_affected, result.total_changes
     message.last_insert_rowid = result.last_insert_rowid

@@ -18,10 +18,10 @@ from functools import partial
 from typing import Final, NoReturn
 
 from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sqlite.statement_errors import abandoned_statement_error
 from dqlite_py.sqlite.supervisor import DEFAULT_SQL_MEMORY_BYTES, STATEMENT_SUPERVISOR, StopReason, SupervisedStatement
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.system.threads import WorkerThread
-from dqlite_py.user_sql.statements import abandoned_statement_error
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
 """The SQLite storage engine of one member: write batches, readers, checkpoints and rollback.
 
-The subpackage ``user`` runs users' SQL on top of it.
+The package ``user_sql`` runs users' SQL on top of it.
 """

@@ -17,22 +17,16 @@ import apsw
 
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.readers import run_in_read_transaction
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext.callees import BUILT_IN_COLLATIONS
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql import django_functions
 from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.client_functions import CallFailed, Kind, Method, Registration, define_function, is_built_in
 from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.direct_query import DirectQueryResult, fetch_direct_result
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames
-from dqlite_py.user_sql.statements import (
-    DirectQueryResult,
-    Parameters,
-    Row,
-    StatementError,
-    StatementRunner,
-    fetch_direct_result,
-    never_late,
-)
+from dqlite_py.user_sql.statements import Parameters, Row, StatementRunner, never_late
 
 
 class AppFunctions:

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import apsw
 
 from dqlite_py import sqltext
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import roll_back_transaction
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext import callees
@@ -29,7 +30,6 @@ from dqlite_py.sqltext.callees import Callee
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
-from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.checksums import DamagedPageError
 
 MAX_FUNCTIONS: Final = 1000  # that one transaction or query may install

@@ -211,3 +211,6 @@ class ConnectionStateEmulator:
     def total_changes(self, *_: object) -> int:
         """Return the result of total_changes() for the current client."""
         return self._changes_before + self._connection.total_changes()
+
+
+DEFAULT_CONNECTION_STATE: Final = ConnectionState()

@@ -12,8 +12,9 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import DEFAULT_CONNECTION_STATE, Parameters, StatementError, StatementRunner
+from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE, ConnectionState
+from dqlite_py.user_sql.statements import Parameters, StatementRunner
 
 # The errors that any server would report. A newer server might know more functions or modules.
 _CERTAIN_FAILURES: Final = re.compile(

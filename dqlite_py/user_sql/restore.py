@@ -23,7 +23,9 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.sqlite.integrity import table_problems
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqltext import quote_identifier
 from dqlite_py.sqltext.lexer import tokenize
@@ -32,9 +34,7 @@ from dqlite_py.user_sql import btrees, reindex
 from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.btrees import BTree, Connection, SchemaRow
 from dqlite_py.user_sql.connection_limits import schema_text_bytes
-from dqlite_py.user_sql.integrity import table_problems
 from dqlite_py.user_sql.reserved_names import ReservedNames
-from dqlite_py.user_sql.statements import StatementError
 from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
 
 SQLITE_BUSY: Final = apsw.SQLITE_BUSY

@@ -6,18 +6,15 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from dqlite_py.errors import StatementFailed
 from dqlite_py.pb.sql_pb2 import Reason
-from dqlite_py.sqlite.connections import concerns_member, is_out_of_memory
+from dqlite_py.sqlite.statement_errors import ChangeCounters, StatementError, statement_error
 from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,
     StatementDeadline,
-    StopReason,
     SupervisedStatement,
     ThreadAbandoned,
     roll_back_transaction,
@@ -29,7 +26,6 @@ from dqlite_py.user_sql.authorizer import (
     SQLITE_TABLE_PREFIX,
     USER_STATEMENT_FLAG,
     Authorizer,
-    hide_server_tables,
     rewrite_for_replication,
 )
 from dqlite_py.user_sql.columns import (
@@ -37,11 +33,14 @@ from dqlite_py.user_sql.columns import (
     describe_cursor,
     describe_statement,
     names_and_types,
-    refresh_schema_if_unchecked,
 )
 from dqlite_py.user_sql.connection_limits import largest_constant_bytes
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.inline_limits import MAX_INLINE_COLUMNS, MAX_INLINE_RESULT_BYTES, InlineLimits
+from dqlite_py.user_sql.error_translation import (
+    TRANSLATED_ERRORS,
+    FailedStatement,
+    out_of_memory_error,
+)
 from dqlite_py.user_sql.main_tables import list_main_tables
 from dqlite_py.user_sql.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.user_sql.programs import RegisteredNames
@@ -55,29 +54,10 @@ Row: TypeAlias = tuple[Value, ...]
 # Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
 RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
 
-SQLITE_ABORT: Final = apsw.SQLITE_ABORT
-SQLITE_AUTH: Final = apsw.SQLITE_AUTH
-SQLITE_BUSY: Final = apsw.SQLITE_BUSY
-SQLITE_BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
-SQLITE_ERROR: Final = apsw.SQLITE_ERROR
-SQLITE_FULL: Final = apsw.SQLITE_FULL
-SQLITE_INTERNAL: Final = apsw.SQLITE_INTERNAL
-SQLITE_TOOBIG: Final = apsw.SQLITE_TOOBIG
-SQLITE_MISUSE: Final = apsw.SQLITE_MISUSE
-SQLITE_INTERRUPT: Final = apsw.SQLITE_INTERRUPT
-SQLITE_NOMEM: Final = apsw.SQLITE_NOMEM
-SQLITE_RANGE: Final = apsw.SQLITE_RANGE
-SQLITE_READONLY: Final = apsw.SQLITE_READONLY
-SQLITE_ABORT_ROLLBACK: Final = apsw.SQLITE_ABORT_ROLLBACK
 # Statements that report how many rows they changed.
 _COUNTED: Final = DML_VERBS | {"WITH"}
 _SEVERAL: Final = "more than one statement in a string: send each statement separately"
-_VACUUM_INTO: Final = (
-    "VACUUM INTO is not supported, because it would write a file on the server: for a local copy, "
-    "use `.backup FILE` in `dqlite-py sql`, or Connection.backup()"
-)
 _SIZED: Final = (str, bytes)
-_REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
 _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
 _SCHEMA_TOO_DEEP: Final = (
     "the views, triggers or generated columns of the schema are nested too deeply: drop or simplify some of them"
@@ -89,65 +69,18 @@ _SHADOWS_NOT_RENAMED: Final = (
 _DEFERS: Final = "defer_foreign_keys"
 _PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
 _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
-_MAX_MESSAGE_CHARACTERS: Final = 64 << 10
 _MAX_VALUES_BOUND_BY_NAME: Final = 200
 _DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 MAX_ABANDONED_STATEMENTS: Final = 8  # of one user on one member; each has a thread
 MAX_ABANDONED_REPEATS: Final = 2  # with the same text, so that a client's retries do not use up that share
 
 
-class StatementError(StatementFailed):
-    """SQLite rejected a user's statement, or its result exceeds a limit.
-
-    ``code`` is SQLite's extended result code. ``offset`` is the position of the error in the
-    statement, in characters, or -1 if it is unknown. ``reason`` and ``counters`` are as in the protobuf
-    message. They are not among the ``FIELDS``, so a leader must encode the error to pass them on.
-    """
-
-    FIELDS = ("code", "message", "statement", "offset")
-    MESSAGE = "{message}"
-    code: int
-    message: str
-    statement: int  # its index in the request, from 0
-    offset: int
-    reason: Reason.ValueType = Reason.NO_REASON
-    counters: ExecutionResult | None = None
-
-    @property
-    def name(self) -> str:
-        """The name of the result code, such as SQLITE_CONSTRAINT_UNIQUE."""
-        names = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
-        return str(next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR"))
-
-
-class StatementAbandoned(StatementError):
-    """A statement did not end when it had to. Its transaction is rolled back, but its thread keeps running."""
-
-
-def abandoned_statement_error(number: int) -> StatementAbandoned:
-    """Return the error for a request whose statement at position ``number`` the watchdog has abandoned."""
-    message = (
-        "interrupted: the statement took too long, in a function call or an expression that SQLite cannot stop. "
-        "Use smaller arguments"
-    )
-    return StatementAbandoned(code=SQLITE_INTERRUPT, message=message, statement=number, offset=-1)
-
-
-def request_error(code: int, message: str) -> StatementError:
-    """Return the error for a request that failed outside of its own statements, for example at COMMIT."""
-    return StatementError(code=code, message=message[:_MAX_MESSAGE_CHARACTERS], statement=0, offset=-1)
-
-
 @dataclass(slots=True)
-class ExecutionResult:
+class ExecutionResult(ChangeCounters):
     """The columns, rows and counters of one statement, over all of its parameter sets."""
 
     columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
     rows: list[Row] = field(default_factory=list)
-    rows_affected: int = 0
-    changes: int = 0  # of the last parameter set; 0 if the statement has not updated changes()
-    total_changes: int = 0  # including changes by triggers and foreign key actions
-    last_insert_rowid: int = 0
     may_have_written: bool = False
     written_tables: TableSet = NO_TABLES  # may include more than were really changed
 
@@ -311,7 +244,7 @@ class StatementRunner:
                 self._count_failed(start)
             self._undo(cursor, error)
             self.failed_halfway = self._may_have_kept_rows(error, start)
-            refused = self._translate_error(sql, error) if isinstance(error, _REFUSALS) else error
+            refused = self._translate_error(sql, error) if isinstance(error, TRANSLATED_ERRORS) else error
             if isinstance(refused, StatementError) and result.may_have_written:
                 refused.counters = self._counters_since(start)
                 refused.reason = Reason.FAILED_HALFWAY if self.failed_halfway else Reason.NO_REASON
@@ -363,10 +296,10 @@ class StatementRunner:
             return self._written_tables(needs_program=True)
         return NO_TABLES
 
-    def _counters_since(self, start: int) -> ExecutionResult:
+    def _counters_since(self, start: int) -> ChangeCounters:
         """Return the client's counters after a failed statement, before which total_changes() was ``start``."""
         state, rowid = self._authorizer.state, self._connection.last_insert_rowid()
-        return ExecutionResult(
+        return ChangeCounters(
             changes=state.changes, total_changes=state.total_changes() - start, last_insert_rowid=rowid
         )
 
@@ -467,7 +400,7 @@ class StatementRunner:
         The reasons are a lack of memory or of threads, and nesting so deep that it could overflow the stack.
         """
         if STATEMENT_SUPERVISOR.is_stopping_all_statements:
-            raise self._out_of_memory()
+            raise out_of_memory_error(self._number)
         if STATEMENT_SUPERVISOR.abandoned and self._deadline is not None:
             self._require_thread_share(self._deadline.tenant, sql)
         # Analyzing a long text is slow, so check first. ``_should_stop`` also waits for a time
@@ -804,62 +737,18 @@ class StatementRunner:
         self._late = self._late or self._is_late()
         return self._late or (self._execution is not None and STATEMENT_SUPERVISOR.must_stop(self._execution))
 
-    def _out_of_memory(self) -> StatementError:
-        message = (
-            "the statement needs too much memory: all SQL statements on this server share "
-            f"{STATEMENT_SUPERVISOR.budget_bytes >> 20} MiB (--sql-memory-limit)"
-        )
-        return self._error(apsw.SQLITE_NOMEM, message)
-
-    def _error(self, code: int, message: str, at: int = -1) -> StatementError:
-        message = message[:_MAX_MESSAGE_CHARACTERS]  # it can quote a value of any size
-        return StatementError(code=code, message=message, statement=self._number, offset=at)
+    def _error(self, code: int, message: str) -> StatementError:
+        return statement_error(self._number, code, message)
 
     def _translate_error(self, sql: str, error: Exception) -> Exception:
         """Return the exception to raise for an error that occurred while running a statement."""
-        if isinstance(error, apsw.BindingsError):
-            detail = " ".join(str(error).partition("  Current offset")[0].split())
-            return self._error(apsw.SQLITE_RANGE, f"cannot bind parameters: {detail}")
-        if isinstance(error, KeyError):
-            why = f"cannot bind parameters: no value was supplied for :{error.args[0]}"
-            return self._error(apsw.SQLITE_RANGE, why)
         reason = None if self._execution is None else self._execution.stop_reason
-        if reason is StopReason.MEMORY or isinstance(error, MemoryError) or is_out_of_memory(error):
-            return self._out_of_memory()
-        if reason is StopReason.TIME or (self._late and isinstance(error, apsw.InterruptError)):
-            return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
-        if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
-            return self._error(apsw.SQLITE_MISUSE, str(error))
-        if not is_caused_by_statement(error):
-            return error
-        if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT:
-            return self._translate_corruption(error)
-        return self._translate_sqlite_error(sql, error)
-
-    def _translate_corruption(self, error: apsw.Error) -> StatementError:
-        """Return the error for SQLITE_CORRUPT, although all pages match their checksums.
-
-        A user can make an index disagree with its table, for example by adding a column. Such an
-        index is the same on every member, so a repair from another member's file would not help.
-        """
-        if self._may_write:
+        failed = FailedStatement(self._authorizer, sql, self._number, self._prefix_chars, reason, self._late)
+        translated = failed.translate(error)
+        if self._may_write and isinstance(translated, StatementError) and translated.code == apsw.SQLITE_CORRUPT:
             self._authorizer.enabled = False
             roll_back_transaction(self._connection)  # SQLite would refuse all further writes in it
-        message = f"{error}: run PRAGMA integrity_check, and REINDEX the indexes that it names"
-        return self._error(apsw.SQLITE_CORRUPT, message)
-
-    def _translate_sqlite_error(self, sql: str, error: apsw.Error) -> StatementError:
-        """Return SQLite's error with its offset mapped to the user's original text."""
-        code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
-        at: int = getattr(error, "error_offset", -1)
-        if at > 0:  # SQLite counts bytes
-            at = max(-1, len(sql.encode()[:at].decode(errors="ignore")) - self._prefix_chars)
-        if isinstance(error, apsw.AuthError):
-            return self._error(code, self._authorizer.denial_reason or str(error), at)
-        # SQLite's text implies it could work elsewhere.
-        if analyze(sql).first_word == "VACUUM" and "within a transaction" in str(error):
-            return self._error(code, _VACUUM_INTO, at)
-        return self._error(code, self._authorizer.extensions.explain(str(error)), at)
+        return translated
 
 
 def _has_many_names(parameters: Parameters) -> bool:
@@ -871,139 +760,3 @@ def _row_bytes(row: Row) -> int:
     for value in row:
         size_bytes += len(value) if isinstance(value, _SIZED) else 8
     return size_bytes
-
-
-def is_caused_by_statement(error: apsw.Error) -> bool:
-    """Return whether the statement itself caused ``error``, not the disk, file or an interrupt."""
-    return not (concerns_member(error) or isinstance(error, apsw.InterruptError))
-
-
-# --- direct reads on the caller's thread ----------------------------------------------------------
-MAX_DIRECT_RESULT_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
-_ROW_OVERHEAD_BYTES: Final = 64
-DEFAULT_CONNECTION_STATE: Final = ConnectionState()
-
-
-class DirectQueryResult(NamedTuple):
-    """The complete result of a query that ran on the caller's thread (``run_direct_query``).
-
-    ``columns`` has the format of PEP 249's ``cursor.description``. Only an inline query
-    determines its ``read_tables``.
-    """
-
-    columns: tuple[tuple[str, str | None, None, None, None, None, None], ...]
-    rows: list[Row]
-    read_tables: TableSet
-
-
-class _SingleStatementTracer:
-    """An apsw callback that stops a SQL text after its first statement, and records the columns."""
-
-    __slots__ = ("_authorizer", "authorizer_calls", "columns")
-
-    def __init__(self, authorizer: Authorizer) -> None:
-        self._authorizer = authorizer
-        self.columns: Any = None
-        self.authorizer_calls = authorizer.call_count  # when the statement began
-
-    def __call__(self, cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
-        if not cursor.has_vdbe:
-            return True  # a comment
-        if self.columns is not None:
-            return False
-        self.columns, self.authorizer_calls = cursor.description, self._authorizer.call_count
-        return True
-
-
-def run_direct_query(
-    connection: object,
-    sql: str,
-    parameters: Parameters,
-    state: ConnectionState = DEFAULT_CONNECTION_STATE,
-    *,
-    is_late: Callable[[], bool] | None = None,
-    registered: RegisteredNames | None = None,
-) -> DirectQueryResult | None:
-    """Run one query on the caller's thread, on a read-only connection outside of a transaction.
-
-    Returns None if the statement is rejected, must run on the leader, or has too large a result.
-    Raises apsw.Error for a failure that the statement did not cause, and NeedsCallbacks if the query
-    may need one of the ``registered`` functions, which are not installed.
-
-    Pass the timeout check ``is_late`` when calling from the event loop. The query is then
-    interrupted after a small number of SQLite's VM steps or when ``is_late`` returns True, and the
-    connection refuses large values from then on.
-    """
-    assert isinstance(connection, apsw.Connection)
-    authorizer = Authorizer.for_connection(connection)
-    if is_late is None:
-        authorizer.state.apply(state)
-        return _run_direct_query(connection, authorizer, sql, parameters, None, registered)
-    authorizer.inline_limits = authorizer.inline_limits or InlineLimits(connection, authorizer)
-    authorizer.inline_limits.begin(state, is_late)
-    execution = STATEMENT_SUPERVISOR.start(connection, authorizer.inline_limits)
-    try:
-        return _run_direct_query(connection, authorizer, sql, parameters, execution, registered)
-    finally:
-        STATEMENT_SUPERVISOR.finish(execution)
-        authorizer.limits.trim_caches(None)
-
-
-def _run_direct_query(
-    connection: apsw.Connection,
-    authorizer: Authorizer,
-    sql: str,
-    parameters: Parameters,
-    inline: SupervisedStatement | None,
-    registered: RegisteredNames | None,
-) -> DirectQueryResult | None:
-    tracer = _SingleStatementTracer(authorizer)
-    cursor = connection.cursor()
-    cursor.exec_trace = tracer
-    rewritten = hide_server_tables(sql)
-    try:
-        can_cache = not refresh_schema_if_unchecked(connection, rewritten)
-        authorizer.begin(rewritten, parameters)
-        if registered is not None:
-            authorizer.require_unaffected_by(registered)
-        cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
-        if inline is None:
-            rows = fetch_direct_result(cursor)
-        else:
-            is_narrow = len(tracer.columns or ()) <= MAX_INLINE_COLUMNS
-            rows = fetch_direct_result(cursor, MAX_INLINE_RESULT_BYTES) if is_narrow else None
-        if authorizer.call_count != tracer.authorizer_calls:
-            tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
-        touched = authorizer.final_table_access(connection, needs_program=inline is not None)
-        # Without a transaction, the query may have run on a newer schema than its verdict is for.
-        is_verdict_stale = registered is not None and touched.callable_for != touched.compiled_for
-        if authorizer.extensions.modules:
-            authorizer.refresh_schema(connection)
-            rows = None if authorizer.extensions.access_denial(touched.object_names, is_write=False) else rows
-        if rows is None or touched.uses_other_version_index or is_verdict_stale:
-            cursor.close(True)
-            return None
-    except BaseException as error:
-        cursor.close(True)  # or the traceback would keep the read transaction open
-        was_stopped = inline is not None and inline.stop_reason is not None
-        is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_caused_by_statement(error))
-        if is_foreign or not isinstance(error, (*_REFUSALS, TypeError)):
-            raise
-        return None
-    finally:
-        authorizer.enabled = False
-    return DirectQueryResult(tracer.columns or (), rows, touched.read_tables if touched.has_program else None)
-
-
-def fetch_direct_result(cursor: Iterable[Row], max_bytes: int | None = None) -> list[Row] | None:
-    """Fetch all rows of ``cursor``, or return None as soon as they take more than ``max_bytes`` of memory.
-
-    The default is MAX_DIRECT_RESULT_BYTES.
-    """
-    rows, remaining_bytes = [], max_bytes or MAX_DIRECT_RESULT_BYTES
-    for row in cursor:
-        remaining_bytes -= sum(map(getsizeof, row), _ROW_OVERHEAD_BYTES)
-        if remaining_bytes < 0:
-            return None
-        rows.append(row)
-    return rows

@@ -21,7 +21,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.session import exceptions
 from dqlite_py.sql.machine import enforce_quota
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 from harness.ports import free_ports
 
 SQL = ["sql", "app", "-c", "SELECT 1"]

@@ -14,7 +14,7 @@ from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.sql import feed
 from dqlite_py.sql.machine import enforce_quota
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 from jepsen.model.database import EXISTS, MISSING
 from jepsen.noisy import pressure
 from jepsen.workloads import databases, feed_resume, http_database

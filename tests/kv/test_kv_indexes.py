@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from dqlite_py.kv import indexes, store
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 
 NODE = "json_extract(value, '$.spec.nodeName')"
 ALLOWED = (

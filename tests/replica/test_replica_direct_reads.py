@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
-from dqlite_py.user_sql import statements as direct
-from dqlite_py.user_sql.statements import DirectQueryResult, run_direct_query
+from dqlite_py.user_sql import direct_query
+from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 
@@ -112,7 +112,7 @@ def test_invalid_and_large_queries_fall_back_to_the_general_path(tmp_path: Path,
         found = read(leader, many, (2500,))
         assert found is not None
         assert found.rows == [(n,) for n in range(1, 2501)]
-        monkeypatch.setattr(direct, "MAX_DIRECT_RESULT_BYTES", 100_000)
+        monkeypatch.setattr(direct_query, "MAX_DIRECT_RESULT_BYTES", 100_000)
         assert read(leader, many, (2500,)) is None
         assert read(leader, "SELECT zeroblob(60000) FROM (VALUES (1), (2))") is None
         assert seen(leader) == ["old"], "nothing of this keeps the connection"

@@ -17,7 +17,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
-from dqlite_py.user_sql.statements import StatementAbandoned, abandoned_statement_error
+from dqlite_py.sqlite.statement_errors import StatementAbandoned, abandoned_statement_error
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.replicated import statement
 from tests.kit.simulation.scenarios import (

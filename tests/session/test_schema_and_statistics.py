@@ -8,7 +8,7 @@ from contextlib import closing
 import apsw
 import pytest
 
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 
 FILL = """WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {})
     INSERT INTO task SELECT i, i / 3, 0, '' FROM n;"""

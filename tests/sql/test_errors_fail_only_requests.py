@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from dqlite_py.errors import BatchTooLarge, DiskFailed, InvariantBroken
-from dqlite_py.user_sql.statements import StatementError, request_error
+from dqlite_py.sqlite.statement_errors import StatementError, request_error
 from tests.kit.simulation import replicated
 from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than, run_scenario
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query

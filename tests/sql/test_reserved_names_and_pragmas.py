@@ -13,7 +13,9 @@ import pytest
 
 import dqlite_py
 from dqlite_py.sqlite.database import Database
-from dqlite_py.user_sql.statements import StatementError, StatementRunner, request_error, run_direct_query
+from dqlite_py.sqlite.statement_errors import StatementError, request_error
+from dqlite_py.user_sql.direct_query import run_direct_query
+from dqlite_py.user_sql.statements import StatementRunner
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster

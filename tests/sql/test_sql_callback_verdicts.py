@@ -12,10 +12,12 @@ import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import inline_query
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT
 from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.user_sql.connection_state import ConnectionState
+from dqlite_py.user_sql.direct_query import run_direct_query
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames, functions_in_definition
-from dqlite_py.user_sql.statements import SQLITE_BUSY_SNAPSHOT, StatementRunner, run_direct_query
+from dqlite_py.user_sql.statements import StatementRunner
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement

@@ -21,7 +21,7 @@ from dqlite_py.replica.network.extension_match import find_mismatches
 from dqlite_py.server.extension_files import MAX_EXTENSIONS, load_extensions
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.sqlite.extensions import Mismatch
-from dqlite_py.user_sql.statements import run_direct_query
+from dqlite_py.user_sql.direct_query import run_direct_query
 from tests.kit.simulation.join import JoiningReplica, join
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 from tests.kit.simulation.sql_cluster import (

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.user_sql.statements import SQLITE_INTERRUPT
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually
 from tests.kit.clients.scraping import scrape

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.sql.limits import CpuDeadline
-from dqlite_py.user_sql.statements import SQLITE_INTERRUPT
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query

@@ -19,7 +19,7 @@ from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
 from dqlite_py.sql import early_reads
 from dqlite_py.sql.transactions import REPLAY_PRIORITY_S
-from dqlite_py.user_sql.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.sqlite.statement_errors import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, plain, query, statement

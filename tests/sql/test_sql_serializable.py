@@ -14,7 +14,7 @@ import pytest
 from dqlite_py.errors import DqliteError, RequestRefused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
-from dqlite_py.user_sql.statements import SQLITE_BUSY_SNAPSHOT
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
 from tests.kit.simulation.cluster import SimCluster, SimReplica

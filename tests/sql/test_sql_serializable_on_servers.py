@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.user_sql.statements import SQLITE_BUSY_SNAPSHOT
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT
 from harness.processes import Cluster
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.simulation.sql_cluster import plain, statement

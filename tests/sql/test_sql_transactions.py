@@ -11,7 +11,7 @@ from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
-from dqlite_py.user_sql.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.sqlite.statement_errors import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import (
     assert_identical,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.user_sql.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.sqlite.statement_errors import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import isolate, leader_of, run_scenario, slow_down
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query

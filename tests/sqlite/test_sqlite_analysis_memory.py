@@ -20,10 +20,11 @@ from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.session.dump import open_database_read_only
 from dqlite_py.sql.watchdog import run_watchdog
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext.lexer import tokenize
 from dqlite_py.sqltext.parameters import find_parameters
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 
 BUDGET_BYTES = 16 << 20
 

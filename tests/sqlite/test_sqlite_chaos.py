@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.replica.storage.database_set import restore_undo_pages
 from dqlite_py.sqlite.database import BatchOutcome, Database
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.frames import FrameBatch, PreviousPageReader, encode
 from tests.kit.simulation.dbfile import SimulatedMainFiles

@@ -14,7 +14,7 @@ import pytest
 from dqlite_py.errors import CorruptFile, DiskFailed, InvariantBroken
 from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 from tests.kit.simulation.dbfile import SimulatedMainFiles
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.replicated import assert_equal, create, execute, image, is_checkpointed, replicate, statement

@@ -12,8 +12,9 @@ import pytest
 
 from dqlite_py import sqltext
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import ExecutionResult, StatementError, StatementRunner
+from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from tests.kit.simulation.replicated import create, execute
 from tests.sqlite.test_sqlite_statements import attempt
 

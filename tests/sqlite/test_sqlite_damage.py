@@ -16,7 +16,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.checksums import PageChecksums
 from tests.kit.simulation.replicated import ManualClock, create, execute, replicate, statement
 

@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.errors import ReadInterrupted
 from dqlite_py.sqlite import readers
 from dqlite_py.sqlite.database import Database
-from dqlite_py.user_sql.statements import run_direct_query
+from dqlite_py.user_sql.direct_query import run_direct_query
 
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT count(*) FROM n"
 

@@ -10,12 +10,14 @@ from typing import Any
 import apsw
 import pytest
 
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql import django_functions
 from dqlite_py.user_sql.app_functions import AppFunctions
 from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.client_functions import Kind, Registration
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import DirectQueryResult, StatementError, StatementRunner, run_direct_query
+from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
+from dqlite_py.user_sql.statements import StatementRunner
 from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]

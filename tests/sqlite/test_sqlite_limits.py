@@ -18,18 +18,14 @@ from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.sqlite import temporary_files
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.statement_errors import StatementError, request_error
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StopReason
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.statements import (
-    ExecutionResult,
-    StatementError,
-    StatementRunner,
-    request_error,
-    run_direct_query,
-)
+from dqlite_py.user_sql.direct_query import run_direct_query
+from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from tests.kit.models import hostile_sql
 from tests.kit.simulation.replicated import create, execute, statement
 

@@ -10,8 +10,9 @@ from typing import Any
 import apsw
 import pytest
 
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 
 TERMS = " UNION ALL SELECT 1" * 498
 ROWS = ", (random())" * 3100

@@ -13,9 +13,9 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted, StatementFailed, TooManyRequests
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
-from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch
 from tests.kit.simulation.replicated import ManualClock, assert_equal, create, execute, replicate, statement
 

@@ -16,11 +16,13 @@ import pytest
 
 from dqlite_py.errors import CopyRefused, ReadInterrupted
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import hide_server_tables, rewrite_for_replication
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
+from dqlite_py.user_sql.direct_query import run_direct_query
+from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from dqlite_py.vfs import wal
 from tests.kit.simulation.replicated import create, execute, image
 

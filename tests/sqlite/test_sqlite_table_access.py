@@ -8,9 +8,10 @@ from unittest.mock import patch
 import apsw
 import pytest
 
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql import programs
 from dqlite_py.user_sql.authorizer import Authorizer
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 from dqlite_py.user_sql.table_access import TableSet, tables_overlap, union_tables
 
 SCHEMA = """

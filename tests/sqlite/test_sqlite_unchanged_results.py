@@ -10,7 +10,8 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.user_sql.statements import StatementRunner
 
 Pair = tuple[apsw.Connection, apsw.Connection]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))]

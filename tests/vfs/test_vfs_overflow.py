@@ -14,8 +14,8 @@ import pytest
 from dqlite_py.errors import DiskFailed, RequestTooLarge
 from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.system.disk import OsDisk, OsFile
-from dqlite_py.user_sql.integrity import database_problems
 from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
-from dqlite_py.user_sql.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import FIRST_READ_LOCK, FRAME_HEADER_BYTES, WAL_HEADER_BYTES, WRITE_LOCK, VirtualWal
 from tests.kit.simulation.replicated import PAGE_SIZES, create, execute, image, replicate, statement

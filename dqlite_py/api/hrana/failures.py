@@ -6,7 +6,7 @@ import json
 from typing import Final
 
 from dqlite_py.session import exceptions
-from dqlite_py.user_sql.statements import SQLITE_BUSY_SNAPSHOT
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT
 
 MAX_MESSAGE_CHARS: Final = 2000
 _SQLITE_PREFIX: Final = "SQLITE_"

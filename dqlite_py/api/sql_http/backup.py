@@ -18,7 +18,7 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session import dump
 from dqlite_py.session.exceptions import DatabaseError
-from dqlite_py.user_sql.statements import SQLITE_FULL, StatementError
+from dqlite_py.sqlite.statement_errors import SQLITE_FULL, StatementError
 
 BINARY_CONTENT_TYPE: Final = "application/octet-stream"
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS

@@ -33,8 +33,8 @@ from dqlite_py.session.session_state import MAX_LEADER_WAIT_MS, SessionState, wa
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.states import State
 from dqlite_py.session.transport import CallFailed, CallMetadata, RpcMethod, run_blocking
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, SQLITE_ERROR, SQLITE_INTERRUPT
 from dqlite_py.sqltext import Analysis, analyze
-from dqlite_py.user_sql.statements import SQLITE_BUSY, SQLITE_ERROR, SQLITE_INTERRUPT
 
 Outcome = pb.Result | pb.StatementError
 SendWrite = Callable[[pb.ExecuteRequest], Awaitable[pb.ExecuteResponse]]

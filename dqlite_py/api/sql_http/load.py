@@ -37,10 +37,10 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext import inserts
 from dqlite_py.user_sql.authorizer import MAX_STATEMENT_BYTES
-from dqlite_py.user_sql.statements import SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, StatementError
 
 MAX_CONCURRENT_DUMP_LOADS: Final = 6  # each takes up to 15 MiB, plus its long statements
 SQLITE_MAGIC: Final = b"SQLite format 3\0"

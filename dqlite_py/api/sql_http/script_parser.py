@@ -15,9 +15,10 @@ from dqlite_py.api.sql_http.json_codec import COPIED_PARAMETERS_MESSAGE, MAX_COP
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import STORED_PRAGMAS
+from dqlite_py.sqlite.statement_errors import SQLITE_ERROR, SQLITE_RANGE
 from dqlite_py.sqltext import CONTROL_VERBS, TransactionControl, analyze
 from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
-from dqlite_py.user_sql.statements import SQLITE_ERROR, SQLITE_RANGE, never_late
+from dqlite_py.user_sql.statements import never_late
 
 NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
 

@@ -35,7 +35,7 @@ from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import SessionState
 from dqlite_py.session.states import State
-from dqlite_py.user_sql.statements import SQLITE_ABORT
+from dqlite_py.sqlite.statement_errors import SQLITE_ABORT
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
 _Outcome = pb.QueryResponse | pb.Result | pb.StatementError

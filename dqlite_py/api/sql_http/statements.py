@@ -26,8 +26,8 @@ from dqlite_py.session.session import WHOLE_REQUEST_CODES
 from dqlite_py.session.values import decode_row
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sqlite.statement_errors import SQLITE_READONLY
 from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
-from dqlite_py.user_sql.statements import SQLITE_READONLY
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
 EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"

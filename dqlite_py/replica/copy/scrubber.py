@@ -18,7 +18,7 @@ from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.connections import schema_distrusted
 from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
-from dqlite_py.user_sql.integrity import STRUCTURAL_PROBLEM_PREFIX
+from dqlite_py.sqlite.integrity import STRUCTURAL_PROBLEM_PREFIX
 
 _START_DELAY_S = 10.0  # the server is busy right after its start
 # SQLite checks a database in one call, which takes a second at this size.

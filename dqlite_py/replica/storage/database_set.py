@@ -38,8 +38,8 @@ from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
 from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.sqlite.statement_errors import request_error
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
-from dqlite_py.user_sql.statements import request_error
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
 from dqlite_py.vfs.overflow import WalOverflow
 from dqlite_py.vfs.wal import require_no_leftover_journals

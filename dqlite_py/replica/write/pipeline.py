@@ -34,7 +34,7 @@ from dqlite_py.replica.write.write_queue import (
     resolve_promise,
 )
 from dqlite_py.sqlite.database import BatchOutcome
-from dqlite_py.user_sql.statements import StatementAbandoned
+from dqlite_py.sqlite.statement_errors import StatementAbandoned
 from dqlite_py.vfs import frames
 
 # The outcome, the entry's metadata and its pages. These are empty if there are none, or if they need several entries.

@@ -37,8 +37,8 @@ from dqlite_py.seams import Clock, Worker
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY, ReadSnapshot
 from dqlite_py.sqlite.replacement import ReplacementSource
+from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, StatementError
 from dqlite_py.sqlite.writers import WriterConnections
-from dqlite_py.user_sql.statements import SQLITE_BUSY, StatementError
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:

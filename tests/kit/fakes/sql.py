@@ -25,7 +25,7 @@ from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, DqliteError
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.sql import values
-from dqlite_py.user_sql.statements import StatementError
+from dqlite_py.sqlite.statement_errors import StatementError
 from tests.kit.fakes.sql_database import FakeDatabase
 
 TRANSACTION_MAX_S = 5.0

@@ -13,10 +13,11 @@ import pytest
 
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sql.machine import SqlMachine
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import StatementError, StatementRunner
+from dqlite_py.user_sql.statements import StatementRunner
 from tests.sql.changes.feed_copy import apply_changes
 
 

@@ -15,8 +15,8 @@ from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.sql.restore import MAX_UPLOADS, UPLOAD_IDLE_TIMEOUT_S
+from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
-from dqlite_py.user_sql.statements import StatementError
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than
