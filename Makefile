@@ -145,7 +145,7 @@ surface: $(DEV)
 COVERAGE_RUN := $(BIN)/python -m coverage run
 # Server processes are not measured. The transcripts are left out because they may be absent.
 COVERAGE_TESTS := -m 'not process' --ignore=tests/raft/test_raft_transcripts.py \
-	$(addprefix tests/,raft journal vfs sqlite replica backup cluster peers simulation sql)
+	$(addprefix tests/,raft journal vfs sqlite user_sql replica backup cluster peers simulation sql)
 
 coverage: $(DEV)
 	rm -rf build/coverage

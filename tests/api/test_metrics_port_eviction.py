@@ -11,7 +11,7 @@ import uvloop
 
 from dqlite_py.api.listeners import MAX_HTTP_CONNECTIONS, HttpServer
 from dqlite_py.api.web import PageResponse, QueryParams, WebApp
-from tests.http.test_client_port_stop import failed
+from tests.http.minimal_port import failed
 
 REQUEST = b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n"
 

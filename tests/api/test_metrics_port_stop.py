@@ -13,7 +13,7 @@ import uvloop
 
 from dqlite_py.api.listeners import HttpServer
 from harness.pki import Authority
-from tests.http.test_client_port_stop import failed, no_page
+from tests.http.minimal_port import failed, no_page
 
 
 class Handshake:

@@ -23,12 +23,12 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.redaction import WITHHELD_MESSAGE
 from harness import released
+from harness.embedded import node as embedded_node
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import TOKEN, Options
 from harness.released import COMMITS
 from tests.api.sql_http.http_client import download, send_request
-from tests.embedded.test_embedded import node as embedded_node
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import WRITE, UserClient, add_user, enable_auth_with_users, grant, grant_role
 from tests.kit.simulation.sql_cluster import statement

@@ -28,23 +28,14 @@ from dqlite_py.auth.tokens import SimpleTokens
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.clients.users import grant, grant_role
+from tests.auth.accounts import SETUP_REQUESTS
+from tests.kit.clients.users import grant_role
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, others_than, run_virtual
 
 STEPS = 60
 LIMIT_S = 900.0
 RETRY_TIMEOUT_S = 30.0
-
-# Simulated users have no passwords, because hashing takes real time.
-SETUP_REQUESTS = (
-    rpc.AuthUserAddRequest(name="root", options={"no_password": True}),
-    grant_role("root", "root"),
-    rpc.AuthUserAddRequest(name="alice", options={"no_password": True}),
-    rpc.AuthRoleAddRequest(name="as"),
-    grant("as", b"a"),
-    rpc.AuthEnableRequest(),
-)
 
 
 class UserMember(SimReplica):

@@ -24,7 +24,7 @@ from harness.products import Dqlite, Options
 from tests.kit.clients.users import UserClient, add_user, enable_auth_with_users
 from tests.kit.simulation.scenarios import run_scenario
 from tests.kit.simulation.served_cluster import ServedCluster
-from tests.simulation.test_revocation import RevocationScenario
+from tests.simulation.revocation import RevocationScenario
 
 READ = rpc.RangeRequest(key=b"dqlite/sql/one")
 

@@ -20,7 +20,7 @@ from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
-from tests.backup.test_snapshot_file import ORIGIN, keyspace, table
+from tests.backup.snapshots import ORIGIN, keyspace, table
 
 NAMES = ("own-1.zip", "own-2.zip.age", "own-3.zip.age")
 FOREIGN_FILES = ("notes.txt", "other.zip.part", "other.zip.age.json")

@@ -15,28 +15,16 @@ from dqlite_py.server.restore_source import find_newest_backup
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually
-from harness.products import Dqlite, Options
-from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
+from harness.products import Dqlite
+from tests.backup.ephemeral_servers import SETTINGS, options, stop_and_lose_data
+from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
 from tests.kit.requirements import MOUNTS, Requirement, requires
-
-SETTINGS = {"auto-restore": "true", "snapshot-schedule": "@daily"}
-
-
-def options(location: object, *more: str) -> Options:
-    return Options(extra=("--auto-restore", f"--snapshot-dir={location}", "--snapshot-changes=1s", *more))
 
 
 def wait_for_snapshot(server: ServerProcess, location: Path) -> None:
     """Wait until the destination has a snapshot of the server's cluster."""
     cluster_id = server.client.status().header.cluster_id
     eventually(lambda: BackupLister(str(location)).list().timeline(cluster_id).snapshots, "a snapshot", WITHIN_S)
-
-
-def stop_and_lose_data(*servers: ServerProcess) -> None:
-    """Stop servers in order, which archives their last changes, and delete everything that they stored."""
-    for server in servers:
-        assert server.terminate() == 0
-        shutil.rmtree(server.address.directory)
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from dqlite_py.sqlite.frozen_file import FrozenResources
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
 from dqlite_py.vfs.overflow import WalOverflow
-from tests.backup.test_restore import ORIGIN, beginning
-from tests.backup.test_snapshot_file import keyspace, table
+from tests.backup.restored_member import ORIGIN, beginning
+from tests.backup.snapshots import keyspace, table
 
 
 def test_a_copy_that_was_damaged_before_it_is_packed_makes_no_snapshot(tmp_path: Path) -> None:

@@ -26,9 +26,9 @@ from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
+from tests.backup.ephemeral_servers import SETTINGS, options, stop_and_lose_data
 from tests.backup.fake_member import NOON_S, write_empty_snapshot
-from tests.backup.test_auto_restore import SETTINGS, options, stop_and_lose_data
-from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
+from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
 from tests.kit.requirements import MOUNTS, Requirement, requires
 
 pytestmark = pytest.mark.dqlite_only

@@ -14,7 +14,8 @@ from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core import entries
 from tests.backup.archives import rewind_to
-from tests.backup.test_multi_entry_replay import BASE, CLUSTER, other_database_entry, save
+from tests.backup.fake_member import CLUSTER
+from tests.backup.segments import BASE, other_database_entry, save
 
 
 def write(index: int, unix_s: int, *, is_stepped: bool = False) -> Entry:

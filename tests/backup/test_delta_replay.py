@@ -13,7 +13,7 @@ from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 from tests.backup.archives import rewind_to
-from tests.backup.test_multi_entry_replay import APP, BASE, PAGE, save, write_old_segment
+from tests.backup.segments import APP, BASE, PAGE, save, write_old_segment
 
 
 def delta(old: bytes, new: bytes) -> bytes:

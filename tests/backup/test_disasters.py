@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
@@ -26,6 +24,7 @@ from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options, etcd_binary
 from harness.recovery import run_snapshot, snapshot
+from tests.backup.background_load import run_repeatedly
 from tests.backup.connections import database
 from tests.kit.clients.users import UserClient, enable_auth_with_users, grant
 from tests.kit.requirements import ETCD
@@ -35,30 +34,6 @@ pytestmark = pytest.mark.process
 FAST_BCRYPT = Options(extra=("--bcrypt-cost=4",))
 ROOT = {"user": "root", "password": "secret"}
 MIN_WRITES = 50  # writes of each kind around the moment of the snapshot
-
-
-@contextmanager
-def run_repeatedly(work: Callable[[int], Any]) -> Iterator[list[Any]]:
-    """Call ``work`` with 0, 1, 2 and so on in a thread; yield the growing list of its results."""
-    done: list[Any] = []
-    failed: list[BaseException] = []
-    stop = threading.Event()
-
-    def loop() -> None:
-        try:
-            while not stop.is_set():
-                done.append(work(len(done)))
-        except BaseException as error:
-            failed.append(error)
-
-    thread = threading.Thread(target=loop)
-    thread.start()
-    try:
-        yield done
-    finally:
-        stop.set()
-        thread.join()
-    assert not failed, failed
 
 
 def wait_for_growth(*lists: list[Any]) -> None:

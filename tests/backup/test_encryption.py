@@ -19,7 +19,7 @@ from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
 from tests.backup.destination_model import Crash, new_key
-from tests.backup.test_snapshot_file import ORIGIN, keyspace, table
+from tests.backup.snapshots import ORIGIN, keyspace, table
 from tests.kit.requirements import require_program
 
 KEY = pyrage.x25519.Identity.generate()

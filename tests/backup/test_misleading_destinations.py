@@ -17,7 +17,8 @@ from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
-from tests.backup.test_multi_entry_replay import BASE, CLUSTER, other_database_entry, save, write_old_segment
+from tests.backup.fake_member import CLUSTER
+from tests.backup.segments import BASE, other_database_entry, save, write_old_segment
 
 AGE_FILE = b"age-encryption.org/v1\n"
 

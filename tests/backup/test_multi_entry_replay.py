@@ -5,12 +5,11 @@ from __future__ import annotations
 from hashlib import sha256
 from pathlib import Path
 
-import msgpack
 import pytest
 
 from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.rewind import RecoveryTarget
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.replica.core import entries
@@ -19,9 +18,7 @@ from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 from tests.backup.archives import rewind_to, segments_in
 from tests.backup.fake_member import CLUSTER, FakeBackupMember, fail_first_listings, write_empty_snapshot
-
-ETCD, APP, BASE = 3, 4, 100
-PAGE = snapshot_file.PAGE_BYTES
+from tests.backup.segments import APP, BASE, PAGE, other_database_entry, save, write_old_segment
 
 
 def image(byte: int) -> bytes:
@@ -35,33 +32,6 @@ def encoded(page_count: int, *pages: tuple[int, int]) -> bytes:
 def part(number: int, total: int, page: int, byte: int) -> bytes:
     content = FramesEntry(APP, 1, 0, b"", encoded(4, (page, byte)))
     return entries.encode_transaction_part(content, number, total)
-
-
-def other_database_entry() -> bytes:
-    """Return an entry of another database, to interleave with the transaction."""
-    batch = FrameBatch(PAGE, 1, ((1, snapshot_file.empty_database_image(PAGE)),))
-    return entries.encode_frames(ETCD, 1, 0, b"", frames.encode(batch))
-
-
-def save(place: Path, changes_from: int = 0) -> None:
-    """Save a snapshot of the state at ``BASE``, with four pages in the second database."""
-    place.mkdir()
-    sources = []
-    for name, number in (("etcd", ETCD), ("app", APP)):
-        path = place.parent / f"{name}.sqlite"
-        snapshot_file.create_database(str(path))
-        sources.append(DatabaseSource(name, str(path), creation_index=number))
-    origin = SnapshotOrigin("", CLUSTER, BASE, 1, 1000.0, changes_from)
-    snapshot_file.write_snapshot(str(place / "scheduled-n1-1000.zip"), origin, sources)
-
-
-def write_old_segment(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Path:
-    """Write a segment in format 1, archived at 2000 s, and return its path."""
-    taken = [[number, 1, 2000.0, one] for number, one in enumerate(data, first)]
-    path = place / f"{node}-{CLUSTER:x}-{first}-{taken[-1][0]}-2001.changes"
-    body = msgpack.packb([1, CLUSTER, taken])
-    path.write_bytes(body + sha256(body).digest())
-    return path
 
 
 def pages(snapshot: Path, folder: Path) -> list[int]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import main
-from tests.backup.test_schedule import save_earlier
+from tests.backup.snapshots import save_earlier
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import apsw
@@ -23,11 +22,8 @@ from dqlite_py.backup.restore import (
     restore_data_dir,
     stage_backup,
 )
-from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.cluster import initial_state as beginnings
-from dqlite_py.cluster.first_start import create_single_member_cluster
-from dqlite_py.cluster.initial_state import InitialState
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import base_index
 from dqlite_py.journal import manifest as manifests
@@ -35,9 +31,9 @@ from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import store
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
-from tests.backup.test_snapshot_file import keyspace, table
+from tests.backup.restored_member import ORIGIN, beginning
+from tests.backup.snapshots import keyspace, table
 
-ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.0)
 KILLED = 9
 
 
@@ -46,10 +42,6 @@ def snapshot(tmp_path: Path) -> str:
     path = str(tmp_path / "saved.zip")
     snapshot_file.write_snapshot(path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
     return path
-
-
-def beginning() -> InitialState:
-    return create_single_member_cluster(ServerConfig(), Random(1).randbytes)
 
 
 def assert_complete_member(folder: Path) -> None:

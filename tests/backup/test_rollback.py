@@ -16,7 +16,7 @@ from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite, Options
 from harness.recovery import roll_back, run_snapshot, save, snapshot
-from tests.backup.test_snapshot_file import keyspace
+from tests.backup.snapshots import keyspace
 from tests.kit.requirements import MOUNTS, ROOT_USER
 
 pytestmark = pytest.mark.process

@@ -24,7 +24,7 @@ from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import ROLLBACK_DIRECTORY, DataDir
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
-from tests.backup.test_snapshot_file import keyspace, table
+from tests.backup.snapshots import keyspace, table
 
 OLD_DATA_DIRECTORY = "before-restore"
 OLD_ROWS, NEW_ROWS = 3, 10

@@ -28,7 +28,7 @@ from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
 from tests.backup.destination_model import Crash, DestinationModel, new_key
 from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
-from tests.backup.test_snapshot_file import ORIGIN, keyspace
+from tests.backup.snapshots import ORIGIN, keyspace
 from tests.docs.pages import DOCS, code_blocks
 from tests.kit.requirements import Requirement, requires
 

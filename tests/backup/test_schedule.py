@@ -17,7 +17,8 @@ from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
-from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, fail_first_listings, write_empty_snapshot
+from tests.backup.fake_member import NOON_S, FakeBackupMember, fail_first_listings, write_empty_snapshot
+from tests.backup.snapshots import save_earlier
 from tests.kit.clients.scraping import scrape
 
 YEARS_S = 1e8
@@ -26,13 +27,6 @@ YEARS_S = 1e8
 def run_schedule(place: Path, member: FakeBackupMember, minutes: int) -> DestinationHealth:
     """Run a once-a-minute schedule that retains two snapshots, for the given number of minutes."""
     return member.run_backups(SnapshotConfig("* * * * *", 2, directory=str(place)), 60 * minutes + 30)
-
-
-def save_earlier(place: Path, series: str, unix_s: float) -> Path:
-    """Write a snapshot without a trigger, as older versions and users do."""
-    path = place / f"{series}-{int(unix_s)}.zip"
-    write_empty_snapshot(path, SnapshotOrigin("", CLUSTER, 10, 1, unix_s))
-    return path
 
 
 def names(place: Path) -> set[str]:

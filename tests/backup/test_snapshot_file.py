@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
-import apsw
 import pytest
 
 from dqlite_py.backup import snapshot_file, storage
@@ -19,38 +18,12 @@ from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
     SnapshotManifest,
-    SnapshotOrigin,
     SnapshotRefused,
 )
 from dqlite_py.cli.main import main
-from dqlite_py.kv import store
 from dqlite_py.transfer.bolt import BoltWriter
+from tests.backup.snapshots import ORIGIN, keyspace, table
 from tests.kit.requirements import require_program
-
-ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.5)
-
-
-def keyspace(path: Path, revisions: int = 5) -> DatabaseSource:
-    """Make a keyspace with the key ``a`` at each revision from 2 on."""
-    snapshot_file.create_database(str(path))
-    connection = apsw.Connection(str(path))
-    store.create_tables(connection)
-    for revision in range(2, revisions + 1):
-        row = (store.row_id(revision, 0, 0), b"a", 2, revision - 1, 0, b"%d" % revision)
-        connection.execute("INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)", row)
-    store.set_meta(connection, store.META_COMPACT_REVISION, 3)
-    connection.close()
-    return DatabaseSource("etcd", str(path))
-
-
-def table(path: Path, rows: int, name: str = "app") -> DatabaseSource:
-    snapshot_file.create_database(str(path))
-    connection = sqlite3.connect(path)
-    connection.execute("CREATE TABLE t(n INTEGER, text TEXT)")
-    connection.executemany("INSERT INTO t VALUES(?, ?)", ((n, f"row {n}") for n in range(rows)))
-    connection.commit()
-    connection.close()
-    return DatabaseSource(name, str(path), quota_bytes=1 << 30)
 
 
 @pytest.fixture

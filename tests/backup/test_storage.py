@@ -23,7 +23,7 @@ from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.destination_model import DestinationModel, new_key
-from tests.backup.test_snapshot_file import ORIGIN, keyspace
+from tests.backup.snapshots import ORIGIN, keyspace
 from tests.kit.requirements import MOUNTS, requires
 
 OPERATIONS: tuple[Callable[[str], object], ...] = (

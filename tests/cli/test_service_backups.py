@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.cli import service_backups
 from dqlite_py.cli.main import main
 from dqlite_py.cli.service_backups import ServiceBackups, with_credentials
-from tests.backup.test_schedule import save_earlier
+from tests.backup.snapshots import save_earlier
 
 ENDPOINT = {"AWS_ENDPOINT_URL_S3": "http://127.0.0.1:9"}
 KEYS = {"AWS_ACCESS_KEY_ID": "service", "AWS_SECRET_ACCESS_KEY": "hidden", "AWS_SESSION_TOKEN": "hidden"}

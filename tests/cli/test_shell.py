@@ -12,23 +12,23 @@ import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
-from contextlib import closing, redirect_stderr, redirect_stdout
+from contextlib import closing
 from io import StringIO
 from pathlib import Path
 from select import select
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from dqlite_py.cli.main import main
 from dqlite_py.cli.shell import csv_import
 from dqlite_py.cli.shell.batches import MAX_BATCH_CHARACTERS
 from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS
 from dqlite_py.cli.shell.prompt import SqlCompleter
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.client import Connection
+from tests.cli.piped_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql
 from tests.kit.requirements import program
 
@@ -51,25 +51,6 @@ def database(service: FakeSql) -> str:
     name = f"shell{len(service.calls)}"
     assert sql(service, name, "--create", typed=DRINKS).returncode == 0
     return name
-
-
-def arguments_for(service: FakeSql, *arguments: str) -> list[str]:
-    return ["sql", f"--endpoints={service.address}", *arguments]
-
-
-class ShellResult(NamedTuple):
-    returncode: int
-    stdout: str
-    stderr: str
-
-
-def sql(service: FakeSql, *arguments: str, typed: str = "") -> ShellResult:
-    """Run the command within this process, as in a pipe."""
-    output, errors = StringIO(), StringIO()
-    with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
-        patch.setattr(sys, "stdin", StringIO(typed))
-        code = main(arguments_for(service, *arguments))
-    return ShellResult(code, output.getvalue(), errors.getvalue())
 
 
 def test_results_go_to_stdout_and_errors_to_stderr(service: FakeSql, database: str) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
-from tests.cli.test_shell import arguments_for, sql
+from tests.cli.piped_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql
 
 HOSTILE = "\x1b]0;title\x07\x1b[31m\x9b\u202e"

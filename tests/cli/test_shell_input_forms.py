@@ -16,7 +16,7 @@ from dqlite_py.cli.shell.batches import batch_writes
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.sqltext import inserts, splitting
 from harness.processes import eventually
-from tests.cli.test_shell import arguments_for, sql
+from tests.cli.piped_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql
 
 FRAGMENTS = [

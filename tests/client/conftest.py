@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.kit.clients.sql_drivers import Driver, sqlite3_driver
+import dqlite_py
+from harness.processes import addresses
+from harness.products import TOKEN
+from tests.kit.clients.sql_drivers import Driver, Opener, sqlite3_driver
 from tests.kit.fakes.sql import FakeSql
+
+_NUMBERS = count()
 
 
 @pytest.fixture(scope="session")
@@ -36,3 +44,30 @@ def own(request: pytest.FixtureRequest) -> Iterator[tuple[Driver, FakeSql]]:
         opened = Driver(request.param, fake.url())
         yield opened, fake
         opened.close()
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[dqlite_py.Node, str]]:
+    own = addresses(1, tmp_path_factory.mktemp("node"), proxied=False)[0]
+    urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}"}
+    node = dqlite_py.Node(str(own.data_dir), name=own.name, token=TOKEN, **urls).start()
+    yield node, own.client
+    node.stop()
+
+
+@pytest.fixture
+def url(member: tuple[dqlite_py.Node, str]) -> str:
+    return f"dqlite://{member[1]}/app{next(_NUMBERS)}?create=true"
+
+
+@pytest.fixture(params=["network", "embedded"])
+def connect(request: pytest.FixtureRequest, member: tuple[dqlite_py.Node, str], url: str) -> Iterator[Opener]:
+    name = f"inside{next(_NUMBERS)}"
+
+    def opened(**settings: Any) -> Any:
+        if request.param == "network":
+            return stack.enter_context(closing(dqlite_py.connect(database=url, **settings)))
+        return stack.enter_context(closing(member[0].connect(name, create=True, **settings)))
+
+    with ExitStack() as stack:
+        yield opened

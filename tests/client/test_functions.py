@@ -17,8 +17,8 @@ import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
 from tests.client.programs.functions import Total, register_functions
 from tests.client.programs.generator import COMMIT, Step, run_step
-from tests.client.test_in_place_of_sqlite3 import Opener, connect, member, url  # noqa: F401 - fixtures
 from tests.kit.clients.sql_client import SqlClient
+from tests.kit.clients.sql_drivers import Opener
 
 pytestmark = pytest.mark.process
 
@@ -39,7 +39,7 @@ TABLES = ("indexed", "checked", "computed", "sorted", "keyed", "defaulted", "tri
 
 
 @pytest.fixture
-def connection(url: str) -> Iterator[dqlite_py.Connection]:  # noqa: F811
+def connection(url: str) -> Iterator[dqlite_py.Connection]:
     with closing(dqlite_py.connect(url)) as opened:
         opened.execute("CREATE TABLE t(a)")
         yield opened
@@ -51,7 +51,7 @@ def assert_same(real: Any, model: Any, *statements: str) -> None:
 
 
 @pytest.mark.core
-def test_a_schema_with_functions_behaves_as_in_sqlite3_with_and_without_them(connect: Opener, tmp_path: Any) -> None:  # noqa: F811
+def test_a_schema_with_functions_behaves_as_in_sqlite3_with_and_without_them(connect: Opener, tmp_path: Any) -> None:
     def open_model() -> Any:
         return closing(sqlite3.connect(tmp_path / "model", isolation_level=None))
 
@@ -86,7 +86,7 @@ def test_a_schema_with_functions_behaves_as_in_sqlite3_with_and_without_them(con
 
 
 @pytest.mark.parametrize("begin", ["", "BEGIN", "BEGIN IMMEDIATE"])
-def test_other_connections_never_reach_a_function(connection: Any, url: str, begin: str) -> None:  # noqa: F811
+def test_other_connections_never_reach_a_function(connection: Any, url: str, begin: str) -> None:
     with closing(dqlite_py.connect(url)) as other:
         connection.create_function("own", 0, lambda: "first")
         for end, expected in ((connection, "first"), (other, None), (other, "second"), (connection, "first")):
@@ -165,7 +165,7 @@ def test_a_function_can_interrupt_or_close_its_connection(connection: Any) -> No
         connection.execute("INSERT INTO t VALUES (close())")
 
 
-def test_an_interrupted_function_releases_the_write_lock(connection: Any, url: str) -> None:  # noqa: F811
+def test_an_interrupted_function_releases_the_write_lock(connection: Any, url: str) -> None:
     def interrupted() -> None:
         raise KeyboardInterrupt
 
@@ -192,7 +192,7 @@ def test_a_failed_collation_leaves_no_misplaced_row(connection: Any, conflict: s
     assert connection.execute("SELECT * FROM u").fetchall() == [("1",)]
 
 
-def test_unsuitable_functions_in_a_schema_do_not_stop_the_member(connection: Any, url: str) -> None:  # noqa: F811
+def test_unsuitable_functions_in_a_schema_do_not_stop_the_member(connection: Any, url: str) -> None:
     results = iter(range(1000))
     connection.create_function("f", 1, lambda _: next(results), deterministic=True)
     connection.executescript("CREATE INDEX i ON t(f(a)); INSERT INTO t VALUES (1), (2)")
@@ -236,7 +236,7 @@ def test_internal_functions_and_temporary_definitions_are_no_exception(connectio
         connection.execute(f"CREATE INDEX i ON {table}({name}(a, 1))")
 
 
-def test_a_function_that_no_longer_fits_the_schema_fails_only_its_connection(connection: Any, url: str) -> None:  # noqa: F811
+def test_a_function_that_no_longer_fits_the_schema_fails_only_its_connection(connection: Any, url: str) -> None:
     connection.create_function("f", 2, max)
     connection.execute("CREATE TEMP TABLE u AS SELECT f(1, 2)")
     with closing(dqlite_py.connect(url, autocommit=True)) as other:
@@ -301,7 +301,7 @@ def test_oversized_arguments_are_neither_encoded_nor_retained(connection: Any, s
     assert peak_bytes < 60 << 20
 
 
-def test_invalid_requests_get_an_error(member: Any, connection: Any) -> None:  # noqa: F811
+def test_invalid_requests_get_an_error(member: Any, connection: Any) -> None:
     def execute(*functions: pb.Function, **limits: Any) -> pb.TransactRequest:
         callbacks = pb.Callbacks(functions=functions, **limits)
         statement = pb.Statement(sql="INSERT INTO t VALUES (f())")
@@ -328,7 +328,7 @@ def test_invalid_requests_get_an_error(member: Any, connection: Any) -> None:  #
     assert connection.execute("SELECT * FROM t").fetchall() == []
 
 
-def test_asyncio_connections_run_functions(url: str) -> None:  # noqa: F811
+def test_asyncio_connections_run_functions(url: str) -> None:
     async def main() -> None:
         async with dqlite_py.aconnect(url) as connection:
             register_functions(connection)
@@ -350,7 +350,7 @@ def test_asyncio_connections_run_functions(url: str) -> None:  # noqa: F811
     asyncio.run(main())
 
 
-def test_the_authorizer_decides_as_in_sqlite3(connect: Opener) -> None:  # noqa: F811
+def test_the_authorizer_decides_as_in_sqlite3(connect: Opener) -> None:
     def authorize(action: int, first: str | None, second: str | None, *_: object) -> int:
         if action == sqlite3.SQLITE_READ:
             return {"secret": sqlite3.SQLITE_DENY, "hidden": sqlite3.SQLITE_IGNORE}.get(second or "", sqlite3.SQLITE_OK)
@@ -390,7 +390,7 @@ def test_the_authorizer_decides_as_in_sqlite3(connect: Opener) -> None:  # noqa:
         ),
     ],
 )  # fmt: skip
-def test_no_ignored_operation_damages_the_schema(connection: Any, url: str, sql: str) -> None:  # noqa: F811
+def test_no_ignored_operation_damages_the_schema(connection: Any, url: str, sql: str) -> None:
     connection.executescript("""
         ALTER TABLE t ADD b; CREATE INDEX i ON t(a); CREATE TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; END;
         INSERT INTO t VALUES (1, 2); CREATE TABLE last(a)
@@ -414,7 +414,7 @@ def test_no_ignored_operation_damages_the_schema(connection: Any, url: str, sql:
             assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)], ignored
 
 
-def test_limits_apply_only_to_the_statements_of_their_connection(connection: Any, url: str) -> None:  # noqa: F811
+def test_limits_apply_only_to_the_statements_of_their_connection(connection: Any, url: str) -> None:
     connection.execute("PRAGMA change_log = ON")
     with closing(sqlite3.connect(":memory:")) as model, closing(dqlite_py.connect(url)) as other:
         model.execute("CREATE TABLE t(a)")
@@ -434,7 +434,7 @@ def test_limits_apply_only_to_the_statements_of_their_connection(connection: Any
             assert_same(connection, model, sql, COMMIT)
 
 
-def test_an_expanded_trace_has_the_values_and_no_internal_statements(connect: Opener) -> None:  # noqa: F811
+def test_an_expanded_trace_has_the_values_and_no_internal_statements(connect: Opener) -> None:
     traces: list[list[str]] = [[], []]
     with closing(sqlite3.connect(":memory:")) as model:
         for end, trace in zip((connect(), model), traces, strict=True):

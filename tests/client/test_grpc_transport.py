@@ -27,7 +27,7 @@ from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
 from dqlite_py.peers.frames import encode_frame
 from dqlite_py.session.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
-from tests.client.test_outcomes import DriverAndFake, connect_with_table, count
+from tests.client.single_table import DriverAndFake, connect_with_table, count
 from tests.kit.fakes.sql import FakeSql
 
 VERY_LONG_TIMEOUT_S = 600.0

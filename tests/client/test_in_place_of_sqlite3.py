@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing
 from itertools import count
 from typing import Any
@@ -15,10 +15,10 @@ from sqlalchemy import create_engine
 
 import dqlite_py
 from harness.mixed_versions import released_server
-from harness.processes import Cluster, addresses
-from harness.products import TOKEN
+from harness.processes import Cluster
 from harness.released import OLDER
 from tests.client.programs.generator import COMMIT, Step, run_step
+from tests.kit.clients.sql_drivers import Opener
 
 pytestmark = pytest.mark.process
 
@@ -55,35 +55,6 @@ STATEMENTS = [
     "SELECT a FROM folded ORDER BY a",
     "INSERT INTO child VALUES ('A')",
 ]
-_NUMBERS = count()
-Opener = Callable[..., Any]
-
-
-@pytest.fixture(scope="module")
-def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[dqlite_py.Node, str]]:
-    own = addresses(1, tmp_path_factory.mktemp("node"), proxied=False)[0]
-    urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}"}
-    node = dqlite_py.Node(str(own.data_dir), name=own.name, token=TOKEN, **urls).start()
-    yield node, own.client
-    node.stop()
-
-
-@pytest.fixture
-def url(member: tuple[dqlite_py.Node, str]) -> str:
-    return f"dqlite://{member[1]}/app{next(_NUMBERS)}?create=true"
-
-
-@pytest.fixture(params=["network", "embedded"])
-def connect(request: pytest.FixtureRequest, member: tuple[dqlite_py.Node, str], url: str) -> Iterator[Opener]:
-    name = f"inside{next(_NUMBERS)}"
-
-    def opened(**settings: Any) -> Any:
-        if request.param == "network":
-            return stack.enter_context(closing(dqlite_py.connect(database=url, **settings)))
-        return stack.enter_context(closing(member[0].connect(name, create=True, **settings)))
-
-    with ExitStack() as stack:
-        yield opened
 
 
 def test_the_module_has_the_names_of_sqlite3() -> None:

@@ -15,21 +15,11 @@ from dqlite_py.session import statements, transaction
 from dqlite_py.sql import values
 from dqlite_py.sqltext import analyze
 from harness.ports import free_ports
+from tests.client.single_table import DriverAndFake, connect_with_table, count
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.fakes.sql import FakeSql
 
-DriverAndFake = tuple[Driver, FakeSql]
 MANY_ROWS = "WITH RECURSIVE r AS (SELECT 1 AS a UNION ALL SELECT a + 1 FROM r LIMIT 500) SELECT * FROM r"
-
-
-def connect_with_table(own: DriverAndFake, **settings: Any) -> Any:
-    connection = own[0].connect(**settings)
-    connection.executescript("CREATE TABLE t (a INTEGER PRIMARY KEY)")
-    return connection
-
-
-def count(connection: Any) -> int:
-    return connection.execute("SELECT count(*) FROM t").fetchone()[0]  # type: ignore[no-any-return]
 
 
 def test_a_read_is_retried(own: DriverAndFake) -> None:

@@ -21,8 +21,8 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica
 from harness.processes import Cluster, ServerProcess
 from harness.products import Options
+from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up, listed, lose_disk, refusal_of
 from tests.cluster.member_list_replica import MemberListReplica
-from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up, listed, lose_disk, refusal_of
 from tests.kit.simulation.loop import SimClock, run_virtual
 
 LOST = Member(7, "n2", ("http://n2:2380",), ("http://n2:2379",), False)

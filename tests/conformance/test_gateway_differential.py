@@ -26,98 +26,21 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import http.client
 import json
-import re
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any
 
 import pytest
 
 from harness.processes import Cluster
-from harness.products import OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, under_test
+from harness.products import OLDER_ETCD, VERSIONS, Etcd, under_test
+from tests.conformance.gateway_clients import (
+    ClientPair,
+    HttpClient,
+    lines_of,
+)
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
-
-TIMEOUT_S = 10.0
-IDENTITY = re.compile(r'"(cluster_id|member_id|raft_term)":"\d+",? *')
-LAST_COMMA = re.compile(r", *}")
-ALARM = re.compile(r'{"memberID":"\d+", ?"alarm":"\w+"}')
-
-HttpResult = tuple[int, str, Any]  # status, content type, body
-
-
-def without_identity(text: str) -> str:
-    return LAST_COMMA.sub("}", IDENTITY.sub("", text))
-
-
-def in_order(answer: HttpResult) -> HttpResult:
-    """Return the response with its alarms sorted, because etcd lists them in map order."""
-    status, content_type, text = answer
-    alarms = iter(sorted(ALARM.findall(text)))
-    return status, content_type, ALARM.sub(lambda _: next(alarms), text)
-
-
-class HttpClient:
-    """One connection to one server."""
-
-    def __init__(self, endpoint: str) -> None:
-        self._connection = http.client.HTTPConnection(endpoint, timeout=TIMEOUT_S)
-
-    def send(
-        self, path: str, body: str = "", method: str = "POST", headers: dict[str, str] | None = None
-    ) -> http.client.HTTPResponse:
-        self._connection.request(method, path, body.encode() if body else None, headers or {})
-        return self._connection.getresponse()
-
-    def request(self, path: str, body: str = "", method: str = "POST", **headers: str) -> HttpResult:
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
-        response = self.send(path, body, method, named)
-        text = without_identity(response.read().decode())
-        return response.status, response.getheader("content-type", ""), text
-
-    def close(self) -> None:
-        self._connection.close()
-
-
-@dataclass(frozen=True)
-class ClientPair:
-    """Connections to this server and to an etcd of some version."""
-
-    ours: HttpClient
-    theirs: HttpClient
-    version: EtcdVersion
-
-    def __iter__(self) -> Iterator[HttpClient]:
-        yield self.ours
-        yield self.theirs
-
-    def both(self, path: str, body: str = "", method: str = "POST", **headers: str) -> list[HttpResult]:
-        """Send a request to both servers, and return the responses in a comparable form."""
-        answers = [in_order(client.request(path, body, method, **headers)) for client in self]
-        if self.version == OLDER_ETCD:
-            return answers
-        # 3.7 sends no content type for a response without a body.
-        return [(status, kind * bool(text), fields_of(text)) for status, kind, text in answers]
-
-
-def fields_of(text: str) -> list[Any]:
-    """Parse each line as JSON, keeping only 3.7's error fields. Other lines are unchanged."""
-    found: list[Any] = []
-    for line in text.splitlines():
-        try:
-            fields = json.loads(line)
-        except ValueError:
-            found.append(line)
-            continue
-        if isinstance(fields.get("error"), str):
-            del fields["error"]
-        for name in ("cluster_id", "member_id", "raft_term"):
-            fields.get("result", fields).get("header", {}).pop(name, None)
-        found.append(fields)
-    return found
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
@@ -328,13 +251,6 @@ def test_the_headers_that_browsers_and_scripts_read_match_etcd(clients: ClientPa
             response.read()
             found.append([response.getheader(name) for name in names])
         assert found[0] == found[1], path
-
-
-def lines_of(response: http.client.HTTPResponse, count: int) -> list[Any]:
-    """Read ``count`` lines of an endless stream."""
-    lines = [response.readline().decode() for _ in range(count)]
-    assert all(line.endswith("\n") for line in lines)
-    return fields_of("".join(lines))
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from dqlite_py.pb import lock_pb2 as lock
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.processes import Cluster
 from harness.products import VERSIONS, Etcd, under_test
-from tests.conformance.test_gateway_differential import ClientPair, HttpClient, lines_of
+from tests.conformance.gateway_clients import ClientPair, HttpClient, lines_of
 from tests.kit.clients.lock_client import ELECTION, LOCK
 from tests.kit.requirements import real_etcd, requires
 

@@ -102,3 +102,17 @@ async def hello(request: WebRequest, response: WebResponse) -> None:
 def get(path: str, *headers: str, method: str = "GET") -> bytes:
     lines = [f"{method} {path} HTTP/1.1", "host: x", *headers, "", ""]
     return "\r\n".join(lines).encode()
+
+
+async def echo(request: WebRequest, response: WebResponse) -> None:
+    """Echo each chunk of the body as it arrives."""
+    await response.start(200, [])
+    async for chunk in request.chunks:
+        await response.write(chunk)
+
+
+async def measure(request: WebRequest, response: WebResponse) -> None:
+    """Read the complete body, and respond with its length."""
+    size = str(len(await request.read(100_000))).encode()
+    await response.start(200, [], body_bytes=len(size))
+    await response.write(size)

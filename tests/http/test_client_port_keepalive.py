@@ -12,7 +12,7 @@ import uvloop
 
 from dqlite_py.api.listeners import HttpServer
 from dqlite_py.http.client_port import ListenerConfig
-from tests.http.test_client_port_stop import failed, no_page, port
+from tests.http.minimal_port import failed, no_page, port
 
 KEEPALIVE_TIMER = "02"  # in the column of timers in proc(5)
 

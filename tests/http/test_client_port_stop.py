@@ -14,48 +14,14 @@ import uvloop
 from dqlite_py.http.client_port import (
     CANCEL_TIMEOUT_S,
     FINAL_FLUSH_TIMEOUT_S,
-    ClientPort,
-    ClientPortConfig,
     ListenerConfig,
 )
-from dqlite_py.http.connections import ConnectionLimits
-from dqlite_py.http.grpc.service import (
-    CallContext,
-    GrpcLimits,
-    GrpcMethod,
-    GrpcService,
-    MethodKind,
-    RequestMemoryBudget,
-)
-from dqlite_py.http.h2_protocol import H2Config
-from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.call_recorder import CallRecorder
 from tests.http.grpc_harness import PortHarness, serving
+from tests.http.minimal_port import LARGE, LARGE_BYTES, port
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.fakes.transport import settle
 
-LARGE = "/test.Test/Large"
-LARGE_BYTES = 1_000_000  # many times the client's window
 GRACE_S = 60.0  # far longer than needed; reaching it means the server missed the end
-
-
-async def large(_request: bytes, _call: CallContext) -> bytes:
-    return bytes(LARGE_BYTES)
-
-
-async def no_page(_request: WebRequest, response: WebResponse) -> None:
-    await response.start(404, [])
-
-
-def failed(*error: Any) -> Any:
-    raise AssertionError(error)
-
-
-def port(connections: ConnectionLimits | None = None, count: Callable[[str], None] = lambda why: None) -> ClientPort:
-    method = GrpcMethod(LARGE, MethodKind.UNARY, bytes, large)
-    service = GrpcService({LARGE.encode(): method}, CallRecorder(), GrpcLimits(), RequestMemoryBudget(1 << 20))
-    setting = H2Config(service, no_page, failed)
-    return ClientPort(ClientPortConfig(setting, count, connection_limits=connections or ConnectionLimits()))
 
 
 class Client:

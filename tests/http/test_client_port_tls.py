@@ -15,7 +15,7 @@ import uvloop
 from dqlite_py.http.client_port import FIRST_BYTES_TIMEOUT_S, ClientPort, ListenerConfig
 from dqlite_py.http.connections import ConnectionLimits, certificate_common_name
 from harness.pki import Authority
-from tests.http.test_client_port_stop import port
+from tests.http.minimal_port import port
 from tests.kit.clients import raw_h2 as h2
 
 TIMEOUT_S = 20.0

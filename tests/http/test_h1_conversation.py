@@ -7,22 +7,8 @@ import asyncio
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_harness import Http1Harness, get, hello, serving
+from tests.http.h1_harness import Http1Harness, echo, get, hello, measure, serving
 from tests.kit.fakes.transport import settle
-
-
-async def echo(request: WebRequest, response: WebResponse) -> None:
-    """Echo each chunk of the body as it arrives."""
-    await response.start(200, [])
-    async for chunk in request.chunks:
-        await response.write(chunk)
-
-
-async def measure(request: WebRequest, response: WebResponse) -> None:
-    """Read the complete body, and respond with its length."""
-    size = str(len(await request.read(100_000))).encode()
-    await response.start(200, [], body_bytes=len(size))
-    await response.write(size)
 
 
 def test_a_connection_carries_one_request_after_another() -> None:

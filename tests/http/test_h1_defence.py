@@ -8,8 +8,7 @@ from random import Random
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_harness import LIMITS, Http1Harness, get, hello, serving
-from tests.http.test_h1_conversation import echo, measure
+from tests.http.h1_harness import LIMITS, Http1Harness, echo, get, hello, measure, serving
 from tests.kit.fakes.transport import settle
 
 POST_CHUNKED = get("/", "transfer-encoding: chunked", method="POST")

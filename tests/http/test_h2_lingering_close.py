@@ -14,7 +14,7 @@ import uvloop
 from dqlite_py.http.client_port import ListenerConfig
 from dqlite_py.http.h2_protocol import LINGER_S, MAX_LINGER_BYTES
 from tests.http.grpc_harness import Echo, H2Peer, PortHarness, serving
-from tests.http.test_client_port_stop import port
+from tests.http.minimal_port import port
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.fakes.transport import settle
 

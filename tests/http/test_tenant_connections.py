@@ -9,7 +9,7 @@ from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.connections import CloseReason, ConnectionLimits, ConnectionRegistry
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
-from tests.http.test_h2_fairness import Site, acks
+from tests.http.h2_site import Site, acks
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.simulation.loop import run_virtual
 

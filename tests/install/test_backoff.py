@@ -6,7 +6,7 @@ import pytest
 
 from harness.processes import eventually
 from tests.install.roots import SystemdMachine
-from tests.install.test_sandbox import LONE
+from tests.install.sandbox_paths import LONE
 
 COUNTER = "/run/dqlite-py.failures"
 MANIFEST = "$(find /var/lib/dqlite-py -name manifest)"

@@ -13,21 +13,15 @@ from dqlite_py.cli.installer.layout import PROXY_UNIT
 from harness import REPOSITORY
 from harness.processes import eventually
 from tests.docs.pages import code_blocks
+from tests.install.idle_k3s import K3S, add_idle_k3s
 from tests.install.k3s_page import PAGE
 from tests.install.k3s_servers import CONFIG, K3S_DATA
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
+from tests.install.sandbox_paths import LONE
 from tests.install.services import TOKEN, insert, refusal, rows
-from tests.install.test_sandbox import LONE
 from tests.kit.requirements import requires
 
-K3S = "--k3s --k3s-installer /dev/shm/installer"
 PROXIED = "dqlite-py sql app --endpoints https://127.0.0.1:2378 -c 'INSERT INTO row VALUES (2)'"
-
-
-def add_idle_k3s(machine: SystemdMachine, flags: str = "") -> None:
-    """Install a unit with k3s's name and ``flags``, whose program does nothing."""
-    (machine.path / UNITS / "k3s.service").write_text(f"[Service]\nExecStart=/bin/true server {flags}\n")
-    machine.check_output(f"touch /dev/shm/installer && mkdir -p {CONFIG}.d /{K3S_DATA}/db && systemctl daemon-reload")
 
 
 def test_the_readme_has_the_commands_of_the_guide() -> None:

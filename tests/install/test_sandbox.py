@@ -9,16 +9,11 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
-from harness.processes import eventually
 from tests.install.roots import INSTALL, UNITS, SystemdMachine
+from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ODD, ROOT_HOME, SETTINGS, wait_for_backup
 
 pytestmark = pytest.mark.process
 
-LONE = "--cluster-init --address 127.0.0.1"  # on loopback the first start is quickest
-BACKUPS = "--snapshot-changes 1s --snapshot-schedule '* * * * *'"
-BACKUP_TIMEOUT_S = 150.0
-ODD = "a b%h$c'd"
-HOME, ROOT_HOME = "/home", "/root"  # on the test machines
 PLACES = (f"{HOME}/pi", "/root", "/tmp", "/var/tmp", "/mnt", "/srv", "/etc", "/var/log", "/run")
 
 
@@ -28,14 +23,6 @@ def can_write(machine: SystemdMachine, directory: str) -> bool:
     inside = 'nsenter --mount --target "$(systemctl show -p MainPID --value dqlite-py)"'
     user = "setpriv --reuid dqlite-py --regid dqlite-py --clear-groups"
     return machine.run(f"{inside} {user} touch {name} && rm {name}").returncode == 0
-
-
-def wait_for_backup(machine: SystemdMachine, directory: str) -> None:
-    def has_files() -> bool:
-        machine.check_output("dqlite-py sql app --create -c 'CREATE TABLE t (x); DROP TABLE t'")
-        return bool(machine.run(f"find {shlex.quote(directory)} -type f -size +0").stdout)
-
-    eventually(has_files, f"a backup in {directory}", BACKUP_TIMEOUT_S)
 
 
 def test_the_sandbox_opens_only_what_the_settings_need(machine: SystemdMachine) -> None:
@@ -152,21 +139,6 @@ def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(m
         assert (refused.returncode, text in refused.stderr) == (1, True), (words, refused)
     assert machine.check_output(saved) == before
     assert not [*(machine.path / HOME[1:] / "pi").iterdir()]
-
-
-SETTINGS = f"""\
-name: edge
-data-dir: /srv/{ODD}/data
-token-file: /etc/dqlite-py/token
-listen-client-urls: [https://127.0.0.1:2379]
-client-transport-security:
-  cert-file: /etc/dqlite-py/server.crt
-  key-file: /etc/dqlite-py/server.key
-  trusted-ca-file: /etc/dqlite-py/ca.crt
-snapshot-schedule: "* * * * *"
-snapshot-changes: 1s
-snapshot-dir: /mnt/{ODD}
-"""
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, refusal, rows
-from tests.install.test_sandbox import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process

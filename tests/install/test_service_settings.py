@@ -10,6 +10,7 @@ import pytest
 from dqlite_py.cli.installer.flags import read_flags
 from harness.released import PREVIOUS, SECOND, THIRD
 from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.sandbox_paths import LONE
 from tests.install.services import (
     DATA,
     TOKEN,
@@ -21,7 +22,6 @@ from tests.install.services import (
     use_current_program,
     use_released_program,
 )
-from tests.install.test_sandbox import LONE
 from tests.kit.requirements import requires
 
 SCHEDULE = "--snapshot-schedule=@daily"

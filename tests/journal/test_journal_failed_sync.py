@@ -18,7 +18,7 @@ from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from tests.journal.test_journal_crash import CHANGES, script
+from tests.journal.crash_script import CHANGES, script
 from tests.kit.models.log_model import DIRECTORY, ModeledLog, random_step
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk, failing_sync
 from tests.kit.simulation.scenarios import LoseAllUnsynced

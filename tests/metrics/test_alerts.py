@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,13 +17,11 @@ from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from harness import REPOSITORY
 from harness.processes import Cluster
 from tests.kit.clients.scraping import Scrape, scrape
-from tests.kit.requirements import program, requires
 from tests.metrics.metrics_page import CALLS, PROCESS
+from tests.metrics.prometheus import NAME, PAGE, promtool, suggested_job
 
 ALERTS: Final = REPOSITORY / "deploy/prometheus-alerts.yaml"
 DASHBOARD: Final = REPOSITORY / "deploy/grafana-dashboard.json"
-PAGE: Final = REPOSITORY / "docs/monitoring.md"
-NAME: Final = re.compile(r"\b(?:etcd|dqlite|grpc|os|process)_\w+")
 PARTS: Final = re.compile(r"_(bucket|sum|count)$")
 MINUTES: Final = 60
 DAY_S: Final = 86_400
@@ -87,12 +84,6 @@ def test_the_manual_has_instructions_for_each_alert() -> None:
     assert re.findall(r"^\| (\w+) \|", table, re.MULTILINE) == [rule["alert"] for rule in rules()]
 
 
-def promtool(*arguments: str | Path) -> None:
-    requires(program("promtool", "prometheus"))
-    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def test_prometheus_understands_the_dashboard(tmp_path: Path) -> None:
     expressions = [one.replace("$__rate_interval", "5m").replace("$job", "x") for one in queries()]
     records = [{"record": f"panel:{at}", "expr": one} for at, one in enumerate(expressions)]
@@ -109,12 +100,6 @@ def recorded(shown: Scrape) -> dict[str, str]:
         for (name, labels), value in shown.samples.items()
         if name in wanted
     }
-
-
-def suggested_job() -> str:
-    """Return the job name in the manual's Prometheus configuration."""
-    (job,) = re.findall(r"job_name: (\S+)", PAGE.read_text())
-    return str(job)
 
 
 def case(name: str, series: dict[str, str], job: str = "") -> dict[str, Any]:

@@ -24,7 +24,7 @@ from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import NEWER_ETCD, Etcd, Options
 from tests.kit.clients.scraping import Labels, Scrape, scrape
 from tests.kit.requirements import real_etcd, requires
-from tests.metrics.test_alerts import NAME, promtool, suggested_job
+from tests.metrics.prometheus import NAME, promtool, suggested_job
 
 pytestmark = pytest.mark.process
 

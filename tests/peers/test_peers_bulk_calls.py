@@ -10,7 +10,7 @@ from dqlite_py.errors import ConnectionLost, TooManyRequests
 from dqlite_py.peers.contract import TransportLimits
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import running
-from tests.peers.test_peers_calls import pair
+from tests.peers.member_pair import pair
 
 
 async def serve_slowly(payload: bytes, finished: list[bytes]) -> bytes:

@@ -18,15 +18,10 @@ from dqlite_py.errors import (
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import PeerCallResult, TransportLimits
 from tests.kit.simulation.loop import run_virtual
-from tests.kit.simulation.members import SimMember, running, until
-from tests.kit.simulation.network import SimNetwork
+from tests.kit.simulation.members import running, until
+from tests.peers.member_pair import pair
 
 SMALL = TransportLimits(max_frame_bytes=64 << 10, send_queue_bytes=80 << 10, max_calls_in_flight=4)
-
-
-def pair(**options: TransportLimits) -> tuple[SimNetwork, SimMember, SimMember]:
-    net = SimNetwork(asyncio.get_running_loop(), 1)
-    return net, SimMember(net, 1, [2], **options), SimMember(net, 2, [], **options)
 
 
 def _bytes(payload: bytes) -> PeerCallResult:

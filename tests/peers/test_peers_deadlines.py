@@ -12,7 +12,7 @@ from dqlite_py.loop.deadlines import RequestDeadline, time_left_s
 from dqlite_py.peers.contract import CALL_DEADLINE_VERSION, VersionRange
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import SimMember, running, until
-from tests.peers.test_peers_calls import pair
+from tests.peers.member_pair import pair
 
 
 async def report_after_a_second(*_: object) -> bytes:

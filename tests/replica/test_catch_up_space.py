@@ -16,7 +16,7 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.witness import WitnessLogLimits
-from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE
+from tests.kit.simulation.cluster import SMALL_STORAGE
 from tests.kit.simulation.disk import PowerCut, no_space
 from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
@@ -33,47 +33,12 @@ from tests.kit.simulation.scenarios import (
 )
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute
 from tests.kit.simulation.witness import SimWitnessCluster
-
-DATA_BYTES = 1_500_000
-LIMITS = replace(SMALL_LIMITS, snapshot_chunk_bytes=128 << 10, scrub_bytes_per_s=0)
+from tests.replica.catch_up_scenes import DATA_BYTES, LIMITS, fill, leave_behind, start_overwriting, trim_logs
 
 
 @pytest.fixture(autouse=True)
 def several_windows(monkeypatch):
     monkeypatch.setattr(page_reuse, "DIGEST_WINDOW_BYTES", 256 << 10)
-
-
-async def trim_logs(cluster, prefix):
-    await put_many(leader_of(cluster), prefix, 30, 20)
-    await asyncio.sleep(0.5)
-    for member in cluster.members:
-        if member.up:
-            await member.replica.checkpoint()
-
-
-async def fill(cluster, share=0.75):
-    """Store data, and shrink each disk until ``share`` of it is in use."""
-    await put_many(leader_of(cluster), "data", 30, DATA_BYTES // 30)
-    await trim_logs(cluster, "first")
-    await asyncio.sleep(1.0)
-    for member in cluster.members:
-        member.disk.capacity = int((member.disk.used_bytes() + member.log.bytes_to_preallocate) / share)
-        assert member.disk.free_bytes("/") < DATA_BYTES
-
-
-async def leave_behind(cluster):
-    """Return a stopped follower that needs a snapshot."""
-    behind = others_than(cluster, leader_of(cluster))[-1]
-    await behind.crash()
-    await trim_logs(cluster, "missed")
-    return behind
-
-
-async def start_overwriting(cluster, member):
-    await member.start()
-    slow_down(member, "files", 0.05)
-    await cluster.wait_for(lambda: member.sink._incoming and member.sink._incoming.offset, "a transfer")
-    assert member.parts.databases.discarded_for
 
 
 def blocking_delays(member):

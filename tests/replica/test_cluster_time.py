@@ -13,22 +13,9 @@ from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
-from tests.kit.simulation.loop import SimClock, VirtualLoop
+from tests.kit.simulation.loop import VirtualLoop
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
-
-EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
-NEXT_PING_S = 1.5
-
-
-def true_s() -> float:
-    return EPOCH_S + asyncio.get_running_loop().time()
-
-
-def set_clock(member: SimReplica, error_s: float) -> None:
-    """Make a member's wall clock wrong by ``error_s`` until the member restarts."""
-    clock = member.parts.seams.clock
-    assert isinstance(clock, SimClock)
-    clock.wall_offset_s = EPOCH_S + error_s
+from tests.replica.wall_clocks import NEXT_PING_S, set_clock, true_s
 
 
 def error_of(member: SimReplica) -> float:

@@ -26,11 +26,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_cluster_time import (
-    NEXT_PING_S,
-    set_clock,
-    true_s,
-)
+from tests.replica.wall_clocks import NEXT_PING_S, set_clock, true_s
 
 YEAR_2099_S = 2.4e9
 WITHOUT_TAIL = replace(SMALL_LIMITS, catch_up_entries=0)

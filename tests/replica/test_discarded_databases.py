@@ -12,7 +12,7 @@ from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, run_scenario
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, query, statement
-from tests.replica.test_catch_up_space import LIMITS, fill, leave_behind, start_overwriting
+from tests.replica.catch_up_scenes import LIMITS, fill, leave_behind, start_overwriting
 
 
 async def interrupt_overwriting(cluster):

@@ -18,7 +18,7 @@ from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.loop import run_virtual
 from tests.replica.replica_env import partial_env
-from tests.replica.test_replica_snapshot_stream import InlineWorker
+from tests.replica.snapshot_scenes import InlineWorker
 
 NEW_URLS = ["http://new:2380"]
 

@@ -17,7 +17,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_catch_up_space import DATA_BYTES, LIMITS, fill, leave_behind, start_overwriting
+from tests.replica.catch_up_scenes import DATA_BYTES, LIMITS, fill, leave_behind, start_overwriting
 
 
 @pytest.mark.parametrize("latency_s", [0.001, 0.05])

@@ -14,17 +14,9 @@ import pytest
 from dqlite_py.errors import NoLeader, OutcomeUnknown, RequestRefused, RequestTimeout, RequestTooLarge, TooManyRequests
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
-
-LIMITS = replace(
-    SMALL_LIMITS, write_window_commands=2, write_window_bytes=3000, max_queue_commands=8, max_batch_commands=2
-)
-
-
-async def versions(member: SimReplica) -> dict[bytes, int]:
-    response = await member.kv.range(rpc.RangeRequest(key=b"k", range_end=b"l"))
-    return {pair.key: pair.version for pair in response.kvs}
+from tests.replica.backlog_scenes import LIMITS, versions
 
 
 def start_puts(member: SimReplica, count: int, value: bytes = b"v") -> dict[bytes, asyncio.Future[Any]]:

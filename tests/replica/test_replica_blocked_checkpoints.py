@@ -26,7 +26,7 @@ from tests.kit.simulation.scenarios import (
     slow_down,
 )
 from tests.kit.simulation.slow_reader import SlowReader
-from tests.replica.test_replica_databases import create_database, rows, write
+from tests.replica.user_databases import create_database, rows, write
 
 LIMITS = replace(SMALL_LIMITS, wal_soft_limit_bytes=64 << 10, wal_hard_limit_bytes=192 << 10)
 INSERT = "INSERT INTO t(b) VALUES(1)"

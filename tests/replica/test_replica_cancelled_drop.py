@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.errors import DatabaseNotFound, NotLeader
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, outcome_of, run_scenario
-from tests.replica.test_replica_databases import MAKE, rows, write
+from tests.replica.user_databases import MAKE, rows, write
 
 
 @pytest.mark.parametrize("interactive", [False, True])

@@ -17,8 +17,8 @@ from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, settle_follower
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute
-from tests.replica.test_replica_multi_part import LIMITS as PARTS
-from tests.replica.test_replica_multi_part import fill_database, update_begun
+from tests.replica.multi_part_scenes import LIMITS as PARTS
+from tests.replica.multi_part_scenes import fill_database, update_begun
 
 
 def copies_of(member: SimReplica) -> list[str]:

@@ -24,7 +24,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
+from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 
 @pytest.mark.sampled

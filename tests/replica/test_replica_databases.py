@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, InvalidDatabaseName, LeaderChanged, TooManyDatabases
-from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
@@ -25,31 +23,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-
-MAKE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
-
-
-async def write(member: SimReplica, name: str, statement: str) -> Any:
-    return await member.replica.databases.submit(name, statement, len(statement))
-
-
-async def rows(member: SimReplica, name: str, query: str = "SELECT b FROM t ORDER BY a") -> Any:
-    found, _ = await member.replica.databases.read(name, lambda s: list(s.execute(query)))
-    return [row[0] for row in found]
-
-
-def hosted_by(member: SimReplica, name: str) -> HostedDatabase:
-    hosted = member.database(name)
-    assert hosted is not None
-    return hosted
-
-
-async def create_database(cluster: SimCluster, name: str = "app") -> SimReplica:
-    """Create a database with one table; return the leader."""
-    leader = leader_of(cluster)
-    await leader.replica.databases.create(name)
-    await write(leader, name, MAKE)
-    return leader
+from tests.replica.user_databases import MAKE, create_database, hosted_by, rows, write
 
 
 def test_a_database_created_through_a_follower_is_readable_on_all_members(tmp_path: Path) -> None:

@@ -7,11 +7,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import Fatal
-from dqlite_py.raft import EntryKind
-from dqlite_py.replica.core import entries
-from dqlite_py.replica.core.entries import FramesEntry
-from dqlite_py.vfs.frames import has_deltas
-from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.scenarios import (
     assert_identical,
@@ -23,18 +19,8 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
     settle_follower,
 )
-from tests.replica.test_replica_repair import damage, wait_until_repaired
-
-
-def deltas_in(member: SimReplica, first: int = 0) -> list[int]:
-    """Return the lengths of the entries with deltas in a member's log, from ``first`` on."""
-    log, found = member.log, []
-    for entry in log.entries(max(first, log.first_index()), log.last_index() + 1, 1 << 30):
-        if entry.kind is EntryKind.NORMAL and entry.data:
-            content = entries.decode(entry.data)
-            if isinstance(content, FramesEntry) and has_deltas(content.frames):
-                found.append(len(entry.data))
-    return found
+from tests.replica.delta_scenes import deltas_in
+from tests.replica.repair_scenes import damage, wait_until_repaired
 
 
 def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> None:

@@ -30,8 +30,8 @@ from tests.kit.simulation.scenarios import (
     put,
     run_scenario,
 )
-from tests.replica.test_replica_databases import create_database, rows
-from tests.replica.test_replica_repair import file_of
+from tests.replica.repair_scenes import file_of
+from tests.replica.user_databases import create_database, rows
 
 
 def refuse_writes(member: SimReplica, path_part: str) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import others_than, run_scenario, settle_follower, slow_down
-from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
+from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 
 def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from tests.kit.simulation.scenarios import (
     leader_of,
     run_scenario,
 )
-from tests.replica.test_replica_databases import create_database, rows
-from tests.sql.test_sql_service import play_sql
+from tests.replica.user_databases import create_database, rows
+from tests.sql.table_scenes import play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(1)"
 LONG_DELAY = replace(SMALL_LIMITS, pipelined_commit_delay_s=5.0)

@@ -32,8 +32,8 @@ from tests.kit.simulation.scenarios import (
     slow_down,
 )
 from tests.kit.simulation.witness import SimWitnessCluster
-from tests.replica.test_replica_multi_part import parts_in
-from tests.replica.test_replica_rules_load import lease_service
+from tests.replica.lease_scenes import lease_service
+from tests.replica.multi_part_scenes import parts_in
 
 KIB, MIB = 1 << 10, 1 << 20
 LIMITS = replace(

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
-from dataclasses import replace
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,14 +16,13 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
-from tests.auth.test_auth_simulation import SETUP_REQUESTS
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.simulation.scenarios import assert_identical, leader_of, outcome_of, put, run_scenario
-from tests.replica.test_replica_rules_load import lease_service, put_of
+from tests.auth.accounts import SETUP_REQUESTS
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import leader_of, outcome_of, put, run_scenario
+from tests.replica.lease_scenes import LIMITS, lease_service, play_with_leases, put_of, running
 
 ATTACHED, TTL_S, LEASE = 300, 5, 7
 PART = 100  # keys
-LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=300 << 10)
 EVERYTHING = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 
 
@@ -58,15 +55,6 @@ def interrupt(service: LeaseService, scene: Callable[[], Awaitable[None]]) -> No
     tables._replica = BetweenParts(tables._replica, scene)
 
 
-@asynccontextmanager
-async def running(*services: LeaseService) -> Any:
-    tasks = [asyncio.get_running_loop().create_task(service.run()) for service in services]
-    yield
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
 async def fill(leader: SimReplica, service: LeaseService, ttl_s: int = TTL_S) -> None:
     """Grant the lease and attach the keys."""
     await service.grant(rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=ttl_s))
@@ -78,19 +66,6 @@ async def fill(leader: SimReplica, service: LeaseService, ttl_s: int = TTL_S) ->
 
 async def keys(member: SimReplica) -> list[bytes]:
     return [one.key for one in (await member.kv.range(EVERYTHING)).kvs]
-
-
-def play_with_leases(
-    folder: Path, scene: Callable[[SimCluster, SimReplica, LeaseService], Coroutine[Any, Any, None]]
-) -> None:
-    async def whole(cluster: SimCluster) -> None:
-        leader = leader_of(cluster)
-        service = lease_service(cluster, leader)
-        async with running(service):
-            await scene(cluster, leader, service)
-        await assert_identical(cluster)
-
-    run_scenario(folder, whole, limits=LIMITS)
 
 
 def test_a_large_lease_expires_a_few_keys_at_a_time(tmp_path: Path) -> None:

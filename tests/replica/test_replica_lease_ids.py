@@ -11,8 +11,7 @@ from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import outcome_of, put, slow_down
-from tests.replica.test_replica_large_leases import play_with_leases
-from tests.replica.test_replica_rules_load import put_of
+from tests.replica.lease_scenes import play_with_leases, put_of
 
 LEASE, SHORT_S, LONG_S = 7, 5, 1000
 

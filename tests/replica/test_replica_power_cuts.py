@@ -13,7 +13,7 @@ from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.join import JoiningReplica, peer_url
 from tests.kit.simulation.scenarios import assert_identical, others_than, put_many, run_scenario
-from tests.replica.test_replica_databases import create_database, write
+from tests.replica.user_databases import create_database, write
 from tests.simulation.random_limits import TIGHT_LIMITS
 
 LAST = 300  # disk operations in a join

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.scenarios import run_scenario
-from tests.replica.test_replica_databases import create_database, rows, write
+from tests.replica.user_databases import create_database, rows, write
 
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20, max_transaction_frames_bytes=1 << 20)
 LARGE = "INSERT INTO t(b) VALUES(zeroblob(700000))"

@@ -20,7 +20,7 @@ from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage import hosted_database
 from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
     assert_identical,
@@ -33,35 +33,11 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import create_database, rows, write
+from tests.replica.repair_scenes import QUIET, damage, file_of, wait_until_repaired
+from tests.replica.user_databases import create_database, rows, write
 
-QUIET = SMALL_LIMITS
 # The log keeps the entries that created the databases.
 LONG_LOG = replace(QUIET, catch_up_entries=1 << 20, catch_up_bytes=1 << 30)
-
-
-def file_of(member: SimReplica, name: str) -> str:
-    """Return the path of a database's file, whether the member runs or not."""
-    (path,) = [
-        path
-        for path in member.disk.files()
-        if path.startswith(f"{member.path}/db/") and path.endswith(".sqlite") and f"/{name}" in path
-    ]
-    return path
-
-
-def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
-    """Flip a bit in ``page`` of a database file, by default the last; return the page number."""
-    path = file_of(member, name)
-    size_bytes = len(member.disk.files()[path])
-    page_size = QUIET.page_size
-    page = page or size_bytes // page_size
-    member.disk.flip(path, (page - 1) * page_size + 700)
-    return page
-
-
-def wait_until_repaired(member: SimReplica) -> int:
-    return member.parts.counters.repaired_databases
 
 
 async def fill_database(cluster: SimCluster) -> SimReplica:

@@ -7,8 +7,7 @@ from pathlib import Path
 
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import assert_identical, others_than, put_many, settle_follower
-from tests.replica.test_replica_databases import write
-from tests.replica.test_replica_multi_part import (
+from tests.replica.multi_part_scenes import (
     LIMITS,
     deafen_after_snapshot,
     fill_database,
@@ -18,7 +17,8 @@ from tests.replica.test_replica_multi_part import (
     play,
     update_begun,
 )
-from tests.replica.test_replica_repair import damage, wait_until_repaired
+from tests.replica.repair_scenes import damage, wait_until_repaired
+from tests.replica.user_databases import write
 
 
 def test_a_file_is_repaired_between_two_parts(tmp_path: Path) -> None:

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import KeyNotFound, RequestTooLarge, StatementFailed
-from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
@@ -31,6 +30,7 @@ from tests.kit.simulation.scenarios import (
     rows_seen_by_sqlite,
     run_scenario,
 )
+from tests.replica.lease_scenes import lease_service, put_of
 
 KIB = 1 << 10
 BY_BYTES = replace(
@@ -182,11 +182,6 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
     run_scenario(tmp_path, scene, limits=BY_BYTES)
 
 
-# --- failures inside a batch ----------------------------------------------------------------------
-def put_of(key: bytes, value: bytes = b"x", **fields: Any) -> rpc_pb2.PutRequest:
-    return rpc_pb2.PutRequest(key=key, value=value, **fields)
-
-
 async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
     """Submit puts and transactions as one batch; return their responses and errors."""
     pipeline = leader.pipeline
@@ -267,16 +262,6 @@ def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(tmp_
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, max_entry_frames_bytes=64 * KIB))
-
-
-def lease_service(cluster: SimCluster, member: SimReplica) -> LeaseService:
-    return LeaseService(
-        member.replica,
-        LeaseStore(member.replica, member.machine),
-        random.Random(member.number),
-        member.parts.seams.clock.now_s,
-        election_timeout_s=cluster.limits.election_timeout_s,
-    )
 
 
 # --- derived state --------------------------------------------------------------------------------

@@ -30,23 +30,7 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
     slow_down,
 )
-
-
-async def leave_behind(cluster: SimCluster) -> SimReplica:
-    """Crash a follower and let the others trim their logs beyond it."""
-    leader = leader_of(cluster)
-    behind = others_than(cluster, leader)[0]
-    await put(leader, b"generation", b"old")
-    await cluster.wait_for(lambda: behind.replica.applied_index == leader.replica.applied_index, "it has that")
-    await behind.replica.checkpoint()
-    await behind.crash()
-    await put_many(leader, "k", 60)
-    await put(leader, b"generation", b"new")
-    for member in cluster.members:
-        if member.up:
-            await member.replica.checkpoint()
-            assert member.first_index > behind.replica.applied_index + 1
-    return behind
+from tests.replica.snapshot_scenes import leave_behind
 
 
 async def caught_up(cluster: SimCluster, member: SimReplica) -> None:

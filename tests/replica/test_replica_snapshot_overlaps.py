@@ -23,7 +23,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import create_database, write
+from tests.replica.user_databases import create_database, write
 from tests.simulation.random_limits import TIGHT_LIMITS
 
 

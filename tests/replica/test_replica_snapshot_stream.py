@@ -36,6 +36,7 @@ from dqlite_py.replica.core.owned_tasks import FileWorker
 from tests.kit.simulation.disk import SimulatedDisk, no_space
 from tests.kit.simulation.loop import SimWorkers, run_virtual
 from tests.replica.replica_env import partial_env
+from tests.replica.snapshot_scenes import InlineWorker
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}
 CHUNK_BYTES = 128
@@ -60,11 +61,6 @@ def stream() -> list[tuple[str, bytes]]:
             chunk = SnapshotChunk(70, 4, number, at, image[at : at + CHUNK_BYTES])
             calls.append(("serve_chunk", encode_chunk(chunk)))
     return [*calls, ("serve_finish", encode_int_pair(70, 4))]
-
-
-class InlineWorker:
-    async def run(self, job: Callable[[], Any]) -> Any:
-        return job()
 
 
 def new_sink(disk: SimulatedDisk, worker: Any = None) -> SnapshotReceiver:

@@ -6,28 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import (
     assert_identical,
     get,
-    leader_of,
-    others_than,
     put_many,
     run_scenario,
     slow_down,
 )
-
-
-async def leave_one_behind(cluster: SimCluster) -> tuple[SimReplica, SimReplica]:
-    """Return the leader, and a crashed follower that its log no longer reaches."""
-    leader = leader_of(cluster)
-    behind = others_than(cluster, leader)[0]
-    await behind.crash()
-    await put_many(leader, "k", 60)
-    for member in cluster.members:
-        if member.up:
-            await member.replica.checkpoint()
-    return leader, behind
+from tests.replica.snapshot_scenes import leave_one_behind
 
 
 @pytest.mark.parametrize("is_truncated", [False, True])

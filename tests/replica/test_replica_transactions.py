@@ -22,7 +22,7 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
     slow_down,
 )
-from tests.replica.test_replica_databases import MAKE, rows, write
+from tests.replica.user_databases import MAKE, rows, write
 
 LIMIT_S = 2.0
 

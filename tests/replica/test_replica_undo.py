@@ -7,37 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import DiskFailed, Fatal, NoIntactCopy
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.simulation.disk import PowerCut
+from dqlite_py.errors import DiskFailed, NoIntactCopy
+from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
-from tests.replica.test_replica_databases import create_database, rows, write
-from tests.replica.test_replica_deltas import deltas_in
-from tests.replica.test_replica_repair import damage
-
-# Checkpoints run only when a test requests them.
-PATIENT = replace(SMALL_LIMITS, wal_soft_limit_bytes=1 << 21, checkpoint_interval_entries=10_000)
-
-
-async def cut_power(member: SimReplica, when: Callable[[str, str], bool], *, killed: bool = False) -> None:
-    """Run a checkpoint, and cut the power at the first disk operation that matches ``when``."""
-
-    def fault(operation: str, path: str) -> OSError | None:
-        if when(operation, path):
-            raise PowerCut
-        return None
-
-    member.disk.fault = fault
-    with pytest.raises((PowerCut, Fatal)):
-        await member.replica.checkpoint()
-    member.disk.fault = None
-    await member.crash(killed=killed)
+from tests.replica.delta_scenes import PATIENT, cut_power, deltas_in
+from tests.replica.repair_scenes import damage
+from tests.replica.user_databases import create_database, rows, write
 
 
 async def is_whole(cluster: SimCluster) -> None:

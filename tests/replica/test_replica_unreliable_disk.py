@@ -22,9 +22,9 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
     settle_follower,
 )
-from tests.replica import test_replica_multi_part as parts
-from tests.replica.test_replica_staged_damage import leave_one_behind
-from tests.replica.test_replica_undo import PATIENT, cut_power
+from tests.replica import multi_part_scenes as parts
+from tests.replica.delta_scenes import PATIENT, cut_power
+from tests.replica.snapshot_scenes import leave_one_behind
 
 
 def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: Path) -> None:

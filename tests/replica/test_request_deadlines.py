@@ -17,8 +17,8 @@ from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
-from tests.replica.test_replica_backlog import LIMITS, versions
-from tests.sql.test_sql_streams import play_sql
+from tests.replica.backlog_scenes import LIMITS, versions
+from tests.sql.stream_scenes import play_sql
 
 
 async def within(left_s: float, work: Awaitable[Any]) -> Any:

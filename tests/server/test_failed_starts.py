@@ -20,8 +20,8 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.disk import OsDisk
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
-from tests.backup.test_auto_restore import options, stop_and_lose_data
-from tests.cluster.test_cluster_bootstrap import WITHIN_S, bring_up
+from tests.backup.ephemeral_servers import options, stop_and_lose_data
+from tests.cluster.bootstrapping import WITHIN_S, bring_up
 from tests.kit.requirements import MOUNTS
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]

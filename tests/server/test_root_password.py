@@ -13,7 +13,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import Login, RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
-from tests.cluster.test_cluster_bootstrap import WITHIN_S, BootstrappingDqlite, bring_up
+from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up
 
 PASSWORD = "pass word: ü$"
 ROOT = Login("root", PASSWORD)

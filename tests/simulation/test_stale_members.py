@@ -39,15 +39,14 @@ from dqlite_py.webhooks import delivery
 from dqlite_py.webhooks.refusals import WebhookNotFound
 from tests.kit.clients.users import add_user, grant, grant_role
 from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_LIMITS
-from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower
+from tests.kit.simulation.scenarios import outcome_of, run_scenario
 from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica, cluster_token
+from tests.simulation.stale_members import PARTITION_S, STALE_MEMBERS, change_auth, cut_off
 
 LIMITS = replace(SMALL_LIMITS, max_learners=8)
 OLD_LEASE, NEW_LEASE, LEASE_TTL_S = 11, 12, 600
-PARTITION_S = 2.0  # after the requests were sent; shorter than a request timeout
 ATTEMPTS = 5
 UNDECIDED = (*(errors.OutcomeUnknown, errors.NoLeader), *(errors.UnhealthyCluster, errors.TransactionEnded))
-STALE_MEMBERS = ("deposed leader", "lagging follower", "follower of a deposed leader")
 
 # Routes that are served from local state on purpose; replica/DESIGN.md gives the reasons.
 LOCAL_ROUTES = {
@@ -103,13 +102,6 @@ def succeeded(response: Any) -> bool:
 async def create(member: ServedReplica, *names: str) -> None:
     for name in names:
         await member.call("SQL/CreateDatabase", pb.CreateDatabaseRequest(name=name))
-
-
-async def change_auth(member: ServedReplica, *requests: Any, token: str = "") -> None:
-    for request in requests:
-        method = request.DESCRIPTOR.name.removesuffix("Request")
-        method = method if method in ("AuthEnable", "AuthDisable") else method.removeprefix("Auth")
-        await member.call(f"Auth/{method}", request, token)
 
 
 def database_rows(insert, inserted, position):
@@ -490,25 +482,6 @@ SCENARIOS = (
     *(locks_and_elections, users, enabling_auth),
     *(bearer_tokens, webhooks),
 )
-
-
-async def cut_off(cluster: ServedCluster, role: str) -> tuple[Any, Any]:
-    """Partition the cluster; return the stale member and the leader of the majority."""
-    leader = leader_of(cluster)
-    follower = others_than(cluster, leader)[0]
-    for member in cluster.members:
-        await settle_follower(cluster, member)
-    minority = {
-        "deposed leader": [leader],
-        "lagging follower": [follower],
-        "follower of a deposed leader": [follower, leader],
-    }[role]
-    majority = [member for member in cluster.members if member not in minority]
-    for member in minority:  # as after a pause of the process: no timeout has fired yet
-        member.driver.tick = lambda: None  # type: ignore[method-assign]
-    cluster.network.partition([m.name for m in minority], [m.name for m in majority])
-    await cluster.wait_for(lambda: cluster.leader in majority, "a leader of the majority")
-    return minority[0], cluster.leader
 
 
 def is_undecided(outcome: Any) -> bool:

@@ -18,7 +18,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_rules_snapshots import leave_behind
+from tests.replica.snapshot_scenes import leave_behind
 from tests.simulation.starvation import STEPS, run
 
 SLOW_INSTALL_S = 20.0

@@ -31,8 +31,8 @@ from tests.kit.simulation.sql_cluster import (
     run_query_request,
     statement,
 )
-from tests.sql.test_sql_inline_queries import InlineQueryCounter, read
-from tests.sql.test_sql_streams import LOCAL, MANY, collect_responses, play_sql, rows_of
+from tests.sql.inline_queries import InlineQueryCounter, read
+from tests.sql.stream_scenes import LOCAL, MANY, collect_responses, play_sql, rows_of
 
 ANN, BOB = Caller("ann", 1), Caller("bob", 1)
 

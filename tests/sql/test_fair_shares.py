@@ -14,7 +14,7 @@ from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant, charged_to
 from dqlite_py.replica.storage import read_scheduler
 from tests.kit.simulation.loop import run_virtual
-from tests.replica.test_replica_read_scheduler import Client, SchedulerHarness
+from tests.replica.scheduler_harness import Client, SchedulerHarness
 
 SEEDS = [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 300))]
 TENANTS = [Tenant(user, database) for user in ("", "ann", "bob") for database in "xyz"]

@@ -19,12 +19,12 @@ import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
 from harness.mixed_versions import CURRENT_SERVER
 from harness.processes import Cluster, addresses, eventually
-from tests.cli.test_shell import sql as run_shell
+from tests.cli.piped_shell import sql as run_shell
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import isolate, leader_of, outcome_of, slow_down
 from tests.kit.simulation.sql_cluster import NAME, execute, query, run_query_request, statement
-from tests.sql.test_sql_read_transactions import COUNT, UNAVAILABLE
-from tests.sql.test_sql_streams import play_sql
+from tests.sql.read_transactions import COUNT, UNAVAILABLE
+from tests.sql.stream_scenes import play_sql
 
 SCHEMA = "CREATE TABLE item (name); INSERT INTO item VALUES ('lamp')"
 NAMES = "SELECT name FROM item"

@@ -16,7 +16,7 @@ from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.simulation.sql_cluster import plain, statement
-from tests.sql.test_sql_calls import ENDLESS, VALUES
+from tests.sql.sample_queries import ENDLESS, VALUES
 
 pytestmark = pytest.mark.process
 

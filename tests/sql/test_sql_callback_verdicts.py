@@ -21,7 +21,7 @@ from dqlite_py.user_sql.statements import StatementRunner
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
-from tests.sql.test_sql_service import play_sql
+from tests.sql.table_scenes import play_sql
 
 SCHEMA = """
 CREATE TABLE plain(a, upper, regexp);

@@ -17,14 +17,13 @@ from harness.etcd_client import TIMEOUT_S, RpcFailed
 from harness.processes import Cluster
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.simulation.sql_cluster import plain, statement
+from tests.sql.sample_queries import ENDLESS, VALUES
 
 pytestmark = pytest.mark.process
 
 NAME = "shop"
-VALUES = (7, 0.5, "seven", b"\x07")
 SWITCHES = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
 COUNTS = ("last_insert_rowid", "changes", "total_changes")
-ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 
 
 @pytest.fixture(scope="module")

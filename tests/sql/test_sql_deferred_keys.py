@@ -10,7 +10,7 @@ import pytest
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of
 from tests.kit.simulation.sql_cluster import execute
-from tests.sql.test_sql_service import play_sql
+from tests.sql.table_scenes import play_sql
 
 FIRST_THE_CHILD = ("INSERT INTO child VALUES(1)", "INSERT INTO parent VALUES(1)")
 

@@ -35,7 +35,7 @@ from tests.kit.simulation.sql_cluster import (
     statement,
 )
 from tests.kit.sql_extensions import OTHER_VEC_VERSION, VEC_VERSION, altered_vec, vec_path
-from tests.sql.test_sql_read_transactions import begin, read
+from tests.sql.read_transactions import begin, read
 
 CREATE = "CREATE VIRTUAL TABLE v USING vec0(e float[2], part INTEGER PARTITION KEY, tag TEXT, +note TEXT, chunk_size=8)"
 INSERT = "INSERT INTO v(e, part, tag, note) VALUES('[1,2]', 1, 'a', 'b')"

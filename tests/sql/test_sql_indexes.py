@@ -16,7 +16,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than, put, put_many
 from tests.kit.simulation.sql_cluster import SimTransaction, SqlReplica, run_query_request, statement
-from tests.sql.test_sql_keyspace import play_keys, query_keyspace
+from tests.sql.keyspace_scenes import play_keys, query_keyspace
 
 BY_N = "json_extract(json, '$.n')"
 CREATE = f"CREATE INDEX by_n ON kv ({BY_N})"

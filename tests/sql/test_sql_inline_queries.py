@@ -18,8 +18,7 @@ from dqlite_py.sql import inline_query
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
-
-ALL = "SELECT a FROM t"
+from tests.sql.inline_queries import ALL, InlineQueryCounter, read
 
 
 def play_sql(folder: Path, scene: Any) -> None:
@@ -33,31 +32,8 @@ def play_sql(folder: Path, scene: Any) -> None:
     run_scenario(folder, with_row, kind=SqlCluster)
 
 
-async def read(member: Any, sql: str = ALL, **fields: Any) -> pb.QueryResponse:
-    assert isinstance(member, SqlReplica)
-    fields = {"database": NAME, "packs_rows": True, "statement": statement(sql), **fields}
-    return await member.sql.query_unary(pb.QueryRequest(**fields), None)
-
-
 def rows(response: pb.QueryResponse) -> list[Any]:
     return [row[0] for row in decode_rows(response)]
-
-
-class InlineQueryCounter:
-    """Counts the queries that a member has tried inline, and those that completed there."""
-
-    def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.attempted = self.completed = 0
-        databases = member.replica.databases
-        read_now = databases.read_inline
-
-        def counting(*arguments: Any) -> Any:
-            self.attempted += 1
-            found = read_now(*arguments)
-            self.completed += found is not None and found[0] is not None
-            return found
-
-        monkeypatch.setattr(databases, "read_inline", counting)
 
 
 @pytest.mark.parametrize("consistency", [pb.LOCAL, pb.LINEARIZABLE])

@@ -17,7 +17,7 @@ from harness.processes import Cluster, eventually
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SERVICE, SqlClient
 from tests.kit.simulation.sql_cluster import statement
-from tests.sql.test_sql_limits import ENDLESS
+from tests.sql.table_scenes import ENDLESS
 
 pytestmark = pytest.mark.process
 

@@ -13,9 +13,9 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency, idempotency_table
 from tests.kit.simulation.cluster import SimCluster, SimReplica
-from tests.kit.simulation.scenarios import leader_of
+from tests.kit.simulation.scenarios import assert_identical, block_inbound, leader_of
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, statement
-from tests.sql.test_sql_service import COUNT, assert_identical, block_inbound, play_sql
+from tests.sql.table_scenes import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?) RETURNING a, zeroblob(?)"
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))]

@@ -12,10 +12,7 @@ from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
-from tests.sql.test_sql_service import COUNT, play_sql
-
-ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r)
-    SELECT count(*) FROM r"""
+from tests.sql.table_scenes import COUNT, ENDLESS, play_sql
 
 
 def test_only_cpu_time_counts(monkeypatch: pytest.MonkeyPatch) -> None:

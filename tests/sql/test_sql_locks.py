@@ -17,7 +17,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query, statement
-from tests.sql.test_sql_service import COUNT, play_sql
+from tests.sql.table_scenes import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?)"
 LOCKED = "SQLITE_BUSY", "database is locked"

@@ -23,8 +23,8 @@ from dqlite_py.sqlite.statement_errors import SQLITE_ABORT_ROLLBACK
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, plain, query, statement
-from tests.sql.test_sql_read_transactions import begin, read
-from tests.sql.test_sql_service import COUNT, play_sql
+from tests.sql.read_transactions import begin, read
+from tests.sql.table_scenes import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(0)"
 LENGTHS = "SELECT a, length(b) FROM t ORDER BY a"

@@ -10,7 +10,7 @@ from dqlite_py.sql import idempotency
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of, put_many
 from tests.kit.simulation.sql_cluster import execute, query
-from tests.sql.test_sql_service import COUNT, play_sql
+from tests.sql.table_scenes import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES('x') RETURNING a"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -13,26 +13,12 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission
-from dqlite_py.sql.read_transactions import ReadTransaction
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than
-from tests.kit.simulation.sql_cluster import NAME, execute, plain, query, statement
-from tests.replica.test_replica_repair import damage
-from tests.sql.test_sql_streams import collect_responses, play_sql
-
-COUNT = "SELECT count(*) FROM t"
-UNAVAILABLE = (errors.OutcomeUnknown, errors.NoLeader, errors.NotLeader, errors.LeaderChanged)
-
-
-def begin(member: Any) -> closing[ReadTransaction]:
-    return closing(member.sql.create_read_transaction())
-
-
-async def read(transaction: ReadTransaction, sql: str = COUNT, **fields: Any) -> tuple[list[Any], int]:
-    request = pb.QueryRequest(**{"database": NAME, "statement": statement(sql), **fields})
-    responses = await collect_responses(await transaction.query(request, None))
-    assert not responses[-1].HasField("error"), responses[-1].error
-    return [plain(row) for message in responses for row in message.rows], responses[0].version
+from tests.kit.simulation.sql_cluster import NAME, execute, query
+from tests.replica.repair_scenes import damage
+from tests.sql.read_transactions import COUNT, UNAVAILABLE, begin, read
+from tests.sql.stream_scenes import play_sql
 
 
 def test_a_snapshot_omits_speculation_and_survives_its_rollback(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from tests.kit.simulation.sql_cluster import (
     run_query_request,
     statement,
 )
-from tests.sql.test_sql_service import play_sql
+from tests.sql.table_scenes import play_sql
 
 LISTS = ("a", "b", "c", "d")
 APPEND = "UPDATE {} SET list = list || ' ' || ?"

@@ -24,23 +24,10 @@ from tests.kit.simulation.scenarios import (
     others_than,
     outcome_of,
     put_many,
-    run_scenario,
     slow_down,
 )
-from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, query, run_query_request, statement
-
-CREATE_TABLE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
-COUNT = "SELECT count(*) FROM t"
-
-
-def play_sql(directory: Path, scene: Any, **options: Any) -> None:
-    async def with_table(cluster: SimCluster) -> None:
-        leader = leader_of(cluster)
-        await leader.replica.databases.create(NAME)
-        await execute(leader, CREATE_TABLE)
-        await scene(cluster)
-
-    run_scenario(directory, with_table, kind=SqlCluster, **options)
+from tests.kit.simulation.sql_cluster import NAME, SqlReplica, execute, query, run_query_request, statement
+from tests.sql.table_scenes import COUNT, CREATE_TABLE, play_sql
 
 
 @pytest.mark.parametrize("consistency", [pb.LOCAL, pb.BOUNDED])

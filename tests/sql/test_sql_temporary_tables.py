@@ -18,7 +18,7 @@ from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, plain, query, statement
-from tests.sql.test_sql_streams import play_sql
+from tests.sql.stream_scenes import play_sql
 
 CREATE, COUNT = "CREATE TEMP TABLE mine AS SELECT 1 AS a", "SELECT count(*) FROM mine"
 GROW = "INSERT INTO mine VALUES (zeroblob(300000))"

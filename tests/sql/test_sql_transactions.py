@@ -23,7 +23,7 @@ from tests.kit.simulation.scenarios import (
     slow_down,
 )
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
-from tests.sql.test_sql_service import COUNT, play_sql
+from tests.sql.table_scenes import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?)"
 INSERT_LATER = "INSERT INTO t(b) VALUES('later')"

@@ -7,13 +7,9 @@ import os
 import re
 import subprocess
 import sys
-import urllib.error
-import urllib.request
 import uuid
 from collections.abc import Iterator, Mapping
-from types import MappingProxyType
 from typing import Any
-from urllib.parse import urlencode
 
 import pytest
 
@@ -24,35 +20,11 @@ from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import TOKEN, Options
 from tests.kit.clients.scraping import page
 from tests.kit.clients.users import UserClient, enable_auth_with_users
-from tests.kit.requirements import Requirement
 from tests.status.chromium import CHROMIUM, Chromium
 from tests.status.fake_reports import cluster_overview
+from tests.status.page_checks import CONTRAST, MARKUP, PICTURES, SCREENSHOTS, request_json
 
 pytestmark = pytest.mark.process
-
-SCREENSHOTS = Requirement("screenshots", lambda: "" if "DOCS_PICTURES" in os.environ else "set DOCS_PICTURES=1")
-
-PICTURES = REPOSITORY / "docs/pictures"
-MARKUP = "<img src=x onerror=alert(1)>"
-# Computes the lowest contrast of any text with its background. WCAG 2.2 requires 4.5.
-CONTRAST = """(() => {
-  const parts = (color) => color.match(/[\\d.]+/g).map(Number);
-  const light = ([r, g, b]) => [r, g, b]
-    .map((one) => (one /= 255) <= 0.04045 ? one / 12.92 : ((one + 0.055) / 1.055) ** 2.4)
-    .reduce((sum, one, at) => sum + one * [0.2126, 0.7152, 0.0722][at], 0);
-  const behind = (one) => {
-    const color = parts(getComputedStyle(one).backgroundColor);
-    return color[3] === 0 && one.parentElement ? behind(one.parentElement) : color;
-  };
-  const hasText = (one) =>
-    [...one.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
-  const texts = [...document.querySelectorAll("body *")]
-    .filter((one) => one.checkVisibility() && hasText(one));
-  return Math.min(...texts.map((one) => {
-    const [a, b] = [light(parts(getComputedStyle(one).color)), light(behind(one))];
-    return (Math.max(a, b) + 0.05) / (Math.min(a, b) + 0.05);
-  }));
-})()"""
 
 
 @pytest.fixture(scope="module")
@@ -67,27 +39,6 @@ def server() -> Iterator[ServerProcess]:
         for number in range(60):
             member.client.put(b"many/%02d" % number, b'{"n": 1}')
         yield member
-
-
-def request_json(
-    member: ServerProcess,
-    path: str,
-    login: str = "",
-    body: Any = None,
-    more: Mapping[str, str] = MappingProxyType({}),
-    **params: str,
-) -> tuple[int, Any]:
-    """Request a path below /status/; return the status and JSON. ``more`` are extra headers."""
-    url = f"http://127.0.0.1:{member.address.metrics_port}/status/{path}?{urlencode(params)}"
-    data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-    headers = {"authorization": login, "content-type": "application/json", **more}
-    request = urllib.request.Request(url, data, headers)
-    try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.status, json.load(answer)
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, json.load(error)
 
 
 @pytest.mark.core

@@ -13,7 +13,7 @@ from harness.products import Options
 from tests.kit.clients.users import UserClient, enable_auth_with_users
 from tests.kit.fakes.single_etcd import op_put
 from tests.status.chromium import CHROMIUM, Chromium
-from tests.status.test_status_page import CONTRAST, MARKUP, PICTURES, SCREENSHOTS, request_json
+from tests.status.page_checks import CONTRAST, MARKUP, PICTURES, SCREENSHOTS, request_json
 
 pytestmark = pytest.mark.process
 

@@ -21,7 +21,7 @@ from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.workload import assert_same_hash
-from tests.upgrade.test_upgrade import QUICK, join_as_witness, read_everything, write_everything
+from tests.upgrade.sample_data import QUICK, join_as_witness, read_everything, write_everything
 
 pytestmark = pytest.mark.process
 

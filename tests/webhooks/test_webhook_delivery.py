@@ -35,7 +35,7 @@ from dqlite_py.webhooks.sender import NO_RESPONSE, DeliveryFailed, RequestFailed
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_scenario
 from tests.kit.simulation.served_cluster import ServedCluster
 from tests.kit.simulation.sql_cluster import plain, statement
-from tests.simulation.test_revocation import RevocationScenario
+from tests.simulation.revocation import RevocationScenario
 
 NAME, URL = "app", "http://receiver.invalid/hush"
 CREATE = "CREATE TABLE t(id INTEGER PRIMARY KEY, x)"

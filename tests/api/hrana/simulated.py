@@ -12,14 +12,21 @@ from uuid import UUID
 
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.pb import bearer_pb2 as bearer
+from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server import ports
 from dqlite_py.session import failover, idempotency_keys, writes
+from dqlite_py.sql.access import SQL_KEY_PREFIX
 from tests.api.hrana.hrana_client import decode_rows, execute
+from tests.kit.clients.users import add_user, grant, grant_role
 from tests.kit.clients.web_client import call_handler, request
 from tests.kit.simulation.scenarios import run_scenario
 from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica
 from tests.simulation.full_disks import ReservingMember
+from tests.simulation.stale_members import change_auth
+
+CREATE, INSERT, COUNT = "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)", "SELECT count(*) FROM t"
 
 
 class HranaReplica(ServedReplica, ReservingMember):
@@ -100,3 +107,24 @@ def run_hrana_scenario(folder, scene, **options):
             await scene(cluster)
 
     run_scenario(folder, prepared, kind=HranaCluster, **options)
+
+
+def error_codes(response):
+    return [error and error["code"] for error in response["result"]["step_errors"]]
+
+
+async def replace_leader(cluster):
+    leader = cluster.leader
+    await leader.crash(killed=True)
+    await cluster.wait_for(lambda: cluster.leader, "a new leader")
+    await leader.start()
+
+
+async def enable_auth(member):
+    """Add root, and alice, who may only read app. Return a bearer token of each."""
+    role = rpc.AuthRoleAddRequest(name="readers"), grant("readers", SQL_KEY_PREFIX + b"app", kind=0)
+    await change_auth(member, add_user("root", "secret"), grant_role("root", "root"), add_user("alice", "wonder"))
+    await change_auth(member, *role, grant_role("alice", "readers"), rpc.AuthEnableRequest())
+    login = await member.call("Auth/Authenticate", rpc.AuthenticateRequest(name="root", password="secret"))
+    requests = [bearer.IssueTokenRequest(user=user) for user in ("root", "alice")]
+    return [await member.call("BearerTokens/IssueToken", request, login.token) for request in requests]

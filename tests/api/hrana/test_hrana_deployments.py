@@ -17,7 +17,7 @@ from harness.processes import Cluster, eventually
 from harness.tls_servers import credentials, secure_cluster
 from tests.api.hrana.hrana_client import CLOSE, HranaStream, execute, stmt, transaction_steps
 from tests.kit.clients.users import UserClient, enable_auth_with_users
-from tests.sql.test_sql_limits import ENDLESS
+from tests.sql.table_scenes import ENDLESS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

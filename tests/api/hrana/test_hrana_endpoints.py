@@ -9,8 +9,16 @@ from urllib.parse import unquote
 import pytest
 
 from tests.api.hrana.hrana_client import decode_rows, stmt, transaction_steps
-from tests.api.hrana.simulated import SimStream, run_hrana_scenario
-from tests.api.hrana.test_hrana_faults import COUNT, CREATE, INSERT, enable_auth, error_codes, replace_leader
+from tests.api.hrana.simulated import (
+    COUNT,
+    CREATE,
+    INSERT,
+    SimStream,
+    enable_auth,
+    error_codes,
+    replace_leader,
+    run_hrana_scenario,
+)
 from tests.api.sql_http.http_client import TIMEOUT_S, send_request
 from tests.kit.clients.web_client import call_handler, request
 from tests.kit.simulation.scenarios import isolate, others_than

@@ -9,34 +9,28 @@ import pytest
 
 from dqlite_py.api.hrana import connection, streams
 from dqlite_py.pb import bearer_pb2 as bearer
-from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission, result_stream
-from dqlite_py.sql.access import SQL_KEY_PREFIX
 from tests.api.hrana.hrana_client import CLOSE, GET_AUTOCOMMIT, decode_rows, execute, stmt, transaction_steps
-from tests.api.hrana.simulated import SimStream, run_hrana_scenario
-from tests.kit.clients.users import add_user, grant, grant_role
+from tests.api.hrana.simulated import (
+    COUNT,
+    CREATE,
+    INSERT,
+    SimStream,
+    enable_auth,
+    error_codes,
+    replace_leader,
+    run_hrana_scenario,
+)
 from tests.kit.clients.web_client import RecordedResponse, request
 from tests.kit.simulation.scenarios import isolate, others_than
-from tests.simulation.test_stale_members import PARTITION_S, STALE_MEMBERS, change_auth, cut_off
+from tests.simulation.stale_members import PARTITION_S, STALE_MEMBERS, cut_off
 
-CREATE, INSERT, COUNT = "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)", "SELECT count(*) FROM t"
 LOST = "TRANSACTION_LOST"
 
 
 def batch(*statements):
     return {"type": "batch", "batch": {"steps": transaction_steps(*map(stmt, statements))}}
-
-
-def error_codes(response):
-    return [error and error["code"] for error in response["result"]["step_errors"]]
-
-
-async def replace_leader(cluster):
-    leader = cluster.leader
-    await leader.crash(killed=True)
-    await cluster.wait_for(lambda: cluster.leader, "a new leader")
-    await leader.start()
 
 
 def test_a_transaction_survives_a_leader_change_unless_its_results_change(tmp_path):
@@ -301,16 +295,6 @@ def test_temporary_tables_belong_to_their_stream(tmp_path):
         assert await stream.run(COUNT) == "STREAM_EXPIRED"
 
     run_hrana_scenario(tmp_path, scene)
-
-
-async def enable_auth(member):
-    """Add root, and alice, who may only read app. Return a bearer token of each."""
-    role = rpc.AuthRoleAddRequest(name="readers"), grant("readers", SQL_KEY_PREFIX + b"app", kind=0)
-    await change_auth(member, add_user("root", "secret"), grant_role("root", "root"), add_user("alice", "wonder"))
-    await change_auth(member, *role, grant_role("alice", "readers"), rpc.AuthEnableRequest())
-    login = await member.call("Auth/Authenticate", rpc.AuthenticateRequest(name="root", password="secret"))
-    requests = [bearer.IssueTokenRequest(user=user) for user in ("root", "alice")]
-    return [await member.call("BearerTokens/IssueToken", request, login.token) for request in requests]
 
 
 def test_each_request_is_authenticated_and_a_baton_belongs_to_its_user(tmp_path):

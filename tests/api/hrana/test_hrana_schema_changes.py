@@ -9,8 +9,7 @@ from contextlib import closing
 import pytest
 
 from tests.api.hrana.hrana_client import CLOSE, execute, stmt, transaction_steps
-from tests.api.hrana.simulated import SimStream, run_hrana_scenario
-from tests.api.hrana.test_hrana_faults import replace_leader
+from tests.api.hrana.simulated import SimStream, replace_leader, run_hrana_scenario
 from tests.kit.simulation.scenarios import others_than
 
 OFF, ON, DROP = "PRAGMA foreign_keys=OFF", "PRAGMA foreign_keys=ON", "DROP TABLE parent"

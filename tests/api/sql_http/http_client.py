@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import urllib.error
 import urllib.request
@@ -74,3 +75,7 @@ def query_rows(endpoint: str, database: str, sql: str) -> list[list[Any]]:
     (result,) = send_request(endpoint, f"/db/query?database={database}", [sql]).results
     assert "error" not in result, result
     return list(result.get("values", []))
+
+
+def basic(credentials: str) -> str:
+    return f"Basic {base64.b64encode(credentials.encode()).decode()}"

@@ -9,23 +9,17 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.api.dispatch import DEADLINE_EXCEEDED_MESSAGE
-from dqlite_py.api.error_codes import STATUS_BY_ERROR, Code, grpc_status_of
+from dqlite_py.api.error_codes import STATUS_BY_ERROR, Code
 from dqlite_py.api.sql_http import error_messages
 from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX, OUTCOME_UNKNOWN_PREFIX, RETRY_ADVICE
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.http.grpc.service import GrpcError
+from tests.api.sql_http.handlers import status_of
 from tests.kit.clients.web_client import RecordedResponse
 
 TEMPORARY = [*errors.LEADERLESS_ERRORS, errors.RequestTimeout, errors.ServerStopped, errors.TooManyRequests]
-
-
-def status_of(kind: type[errors.DqliteError]) -> GrpcError:
-    error = kind()
-    refused = GrpcError(*grpc_status_of(error))
-    refused.__cause__ = error
-    return refused
 
 
 def respond(refused: GrpcError, *, has_written: bool = False, writes_in_flight: int = 0) -> Any:

@@ -7,16 +7,13 @@ import base64
 import json
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from dqlite_py.api.dispatch import CallInstrumentation
-from dqlite_py.api.http_auth import HttpAuthenticator
-from dqlite_py.api.sql_http.handler import SqlHttpHandler
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.sql import admission
 from tests.api.hrana.simulated import run_hrana_scenario
+from tests.api.sql_http.handlers import sql_handler
 from tests.kit.clients.web_client import RecordedResponse, call_handler, request
 
 SIZE_BYTES = 400_000
@@ -28,12 +25,6 @@ SELECT, INSERT = f"SELECT {VALUES}", f"INSERT INTO t VALUES (1) RETURNING {VALUE
 def _no_backpressure_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A reader thread would pause in real time."""
     monkeypatch.setattr("dqlite_py.sql.result_stream.MAX_TOTAL_PAUSE_S", 0)
-
-
-def sql_handler(member: Any, scratch: Path) -> SqlHttpHandler:
-    routes = {route.path: route for route in member.routes.values()}
-    parts = routes, CallInstrumentation(routes.values(), Mock()), HttpAuthenticator(member.served.auth_service, ())
-    return SqlHttpHandler(*parts, max_message_bytes=1 << 20, scratch_directory=str(scratch))
 
 
 @pytest.mark.parametrize("option", ["", "&blob_array&pretty"])

@@ -15,7 +15,7 @@ from dqlite_py.errors import LeaderChanged
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.api.sql_http.test_error_messages import status_of
+from tests.api.sql_http.handlers import status_of
 from tests.kit.clients.web_client import RecordedResponse
 
 

@@ -8,8 +8,7 @@ import pytest
 
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
-from tests.api.sql_http.http_client import HttpResponse, send_request
-from tests.api.sql_http.test_sql_over_http import basic
+from tests.api.sql_http.http_client import HttpResponse, basic, send_request
 from tests.kit.altered import altered
 from tests.kit.clients.users import UserClient, enable_auth_with_users
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.api.hrana.simulated import run_hrana_scenario
-from tests.api.sql_http.test_large_values import sql_handler
+from tests.api.sql_http.handlers import sql_handler
 from tests.kit.clients.web_client import call_handler, request
 
 SCHEMA = [

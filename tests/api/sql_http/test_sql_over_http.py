@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,7 +14,7 @@ import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.processes import Cluster
-from tests.api.sql_http.http_client import OPENER, HttpResponse, send_request
+from tests.api.sql_http.http_client import OPENER, HttpResponse, basic, send_request
 from tests.kit.clients.users import READ, UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
@@ -35,10 +34,6 @@ def server() -> Iterator[str]:
 
 def query(endpoint: str, sql: str, options: str = "", **headers: str) -> HttpResponse:
     return send_request(endpoint, f"/db/query?q={quote(sql)}&{options}", **headers)
-
-
-def basic(credentials: str) -> str:
-    return f"Basic {base64.b64encode(credentials.encode()).decode()}"
 
 
 def test_a_request_without_a_database_uses_main(server: str) -> None:

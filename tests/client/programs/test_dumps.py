@@ -6,7 +6,6 @@ import math
 import sqlite3
 import struct
 import subprocess
-import sys
 from contextlib import closing
 from random import Random
 
@@ -16,6 +15,7 @@ import pytest
 import dqlite_py
 from dqlite_py.session import dump
 from tests.client.programs.contents import assert_same, contents
+from tests.client.programs.shell import shell
 
 pytestmark = pytest.mark.process
 
@@ -66,13 +66,6 @@ def loaded(script):
     copy = sqlite3.connect(":memory:")
     copy.executescript(script)
     return closing(copy)
-
-
-def shell(cluster, url, *words, typed=""):
-    name = url.rpartition("/")[2].partition("?")[0]
-    where = ["--endpoints", f"http://{cluster.endpoints[0]}"]
-    command = [sys.executable, "-m", "dqlite_py", "sql", name, *words, *where]
-    return subprocess.run(command, input=typed, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.parametrize("name", [*PORTABLE, *SQLITE_ONLY])

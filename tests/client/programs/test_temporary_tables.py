@@ -17,7 +17,7 @@ from harness.embedded import node
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite
-from tests.client.programs.test_dumps import shell
+from tests.client.programs.shell import shell
 from tests.kit.clients.sql_drivers import Driver, sqlite3_driver
 from tests.kit.clients.users import READ, READWRITE, WRITE, UserClient, enable_auth_with_users, grant
 from tests.kit.requirements import require_module

@@ -14,6 +14,8 @@ import dqlite_py.client
 from dqlite_py.client import AsyncConnection, AsyncCursor
 from dqlite_py.client.blob import AsyncBlob
 
+Opener = Callable[..., Any]
+
 
 class BlockingAdapter:
     """Wraps an object of the asyncio driver for use like its blocking counterpart."""

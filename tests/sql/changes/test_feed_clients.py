@@ -26,7 +26,7 @@ from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Options
 from tests.kit.clients.users import UserClient, enable_auth_with_users
-from tests.sql.changes.test_feed_on_servers import lines
+from tests.sql.changes.http_feed import lines
 
 pytestmark = pytest.mark.process
 

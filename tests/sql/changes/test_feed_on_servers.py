@@ -12,7 +12,6 @@ from contextlib import closing
 from itertools import count, islice
 from typing import Any
 from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import pytest
 
@@ -24,6 +23,7 @@ from harness.products import Dqlite, Options
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import UserClient, enable_auth_with_users, grant
 from tests.sql.changes.feed_copy import apply_changes
+from tests.sql.changes.http_feed import lines
 
 pytestmark = pytest.mark.process
 
@@ -188,14 +188,6 @@ def test_deletes_work_in_a_database_over_its_quota(cluster: Cluster, url: str) -
                 other.commit()
         with pytest.raises(dqlite_py.OperationalError, match="4096 bytes"):
             connection.execute("INSERT INTO t VALUES (1000, zeroblob(100000))")
-
-
-def lines(endpoint: str, query: str, **headers: str) -> Iterator[str]:
-    """Yield the lines of an endless streaming response."""
-    request = Request(f"http://{endpoint}/db/changes?{query}", headers=headers)
-    with urlopen(request, timeout=20) as response:
-        for line in response:
-            yield line.decode().strip()
 
 
 @pytest.mark.core

@@ -16,7 +16,7 @@ from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from tests.kit.simulation.replicated import create, execute
-from tests.sqlite.test_sqlite_statements import attempt
+from tests.user_sql.attempts import attempt
 
 FAMILY = (
     "CREATE TABLE parent(id INTEGER PRIMARY KEY)",

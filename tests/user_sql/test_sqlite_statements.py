@@ -25,6 +25,7 @@ from dqlite_py.user_sql.direct_query import run_direct_query
 from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from dqlite_py.vfs import wal
 from tests.kit.simulation.replicated import create, execute, image
+from tests.user_sql.attempts import attempt
 
 
 @pytest.fixture
@@ -32,26 +33,6 @@ def database(tmp_path: Path) -> Iterator[Database]:
     found = create(tmp_path, "app")
     yield found
     found.close()
-
-
-KEYS_HOLD = ConnectionState(foreign_keys=True)
-
-
-def attempt(
-    database: Database, *statements: Any, late: bool = False, room: int = 1 << 20, state: ConnectionState = KEYS_HOLD
-) -> list[ExecutionResult]:
-    """Run statements as one request; each is a text or a tuple of text and parameters."""
-
-    def job(session: Any) -> list[ExecutionResult]:
-        running = StatementRunner(session, is_late=lambda: late, max_result_bytes=room, state=state)
-        found = [running.run(one) if isinstance(one, str) else running.run(one[0], one[1:]) for one in statements]
-        running.end()
-        return found
-
-    (found,) = execute(database, job).results
-    if isinstance(found, Exception):
-        raise found
-    return found  # type: ignore[no-any-return]
 
 
 REFUSED = {
