@@ -12,7 +12,7 @@ import click
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from dqlite_py.config.declaration import ENV_PREFIX
-from dqlite_py.config.misspellings import refuse_misspelled_variables
+from dqlite_py.config.misspellings import Misspelling, misspelled_variables
 from dqlite_py.system.escaping import printable
 
 DIRECTORY_OPTION = click.option(
@@ -52,6 +52,7 @@ RECIPIENT_OPTION = click.option(
     multiple=True,
     envvar="DQLITE_PY_SNAPSHOT_RECIPIENTS",
     metavar="KEY|FILE",
+    is_eager=True,  # a refused variable must not get a warning first
     callback=lambda _context, _parameter, values: _recipients(values),
     help="Encrypt the snapshot to this age public key, or to the keys in this file. Can be repeated.",
 )
@@ -86,12 +87,21 @@ def recovery_target_options(function: Callable[..., None]) -> Callable[..., None
 
 def _directory(directory: str) -> str:
     """Return the value of ``--dir``. Every command that reads backup settings from variables has it."""
-    # Only the server reads ETCD_*. Backup scripts have variables of their own, such as ETCD_SNAPSHOT.
-    refuse_misspelled_variables({name: os.environ[name] for name in os.environ if name.upper().startswith(ENV_PREFIX)})
+    for variable in _misspelled_variables():
+        warn(f"{variable.error.setting} has no effect: {variable.error.reason}")
     return directory
 
 
+def _misspelled_variables() -> list[Misspelling]:
+    # Only the server reads ETCD_*. Backup scripts have variables of their own, such as ETCD_SNAPSHOT.
+    return [one for one in misspelled_variables(os.environ) if one.error.setting.upper().startswith(ENV_PREFIX)]
+
+
 def _recipients(values: Sequence[str]) -> AgeRecipients:
+    """Parse ``--recipient``. Raises InvalidSetting if a misspelled variable would leave the snapshot unencrypted."""
+    for variable in _misspelled_variables():
+        if variable.meant == "snapshot-recipients" and not values and not variable.asks_for_nothing():
+            raise variable.error
     return AgeRecipients(key for value in values for key in parse_recipients(value))
 
 

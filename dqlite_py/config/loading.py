@@ -53,10 +53,11 @@ def load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str
 
 def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
     sources = SettingSources(flags, environ, file)
+    values = {one.name: sources.value(one) for one in SETTINGS}
+    sources.check_misspellings(values)
     if isinstance(file, SettingsFile) and file.is_blank and sources.find("data-dir") is None:
         # A file truncated by a full disk would bootstrap a new cluster in the default directory.
         raise file.error_at("the file contains no settings. To use the defaults, omit --config-file")
-    values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
     values.update(flags_set_by_gates(gates))
     sources.notices += [IneffectiveSettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)]

@@ -1,14 +1,15 @@
 """Recognition of unknown names that were meant to configure backups or security.
 
-Such a name is an error. If the server ignored it, as it does other unknown names, it would run
-without the backups, encryption or authentication that the operator asked for.
+Such a name is an error only if the server would otherwise run without the backups, encryption or
+authentication that the operator evidently asked for. Every other unknown name gets a warning.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Topic, env_variable_name
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, flag_aliases
@@ -17,6 +18,7 @@ from dqlite_py.errors import InvalidSetting
 
 # Thresholds for difflib's ratio.
 MIN_SIMILARITY: Final = 0.75  # allows one wrong letter in a name of four
+SHORT_TYPO_SIMILARITY: Final = 0.8  # allows one wrong letter in a name of five
 MIN_WORD_SIMILARITY: Final = 0.82  # allows one wrong letter in a word of six
 TYPO_SIMILARITY: Final = 0.9  # allows one wrong letter in a name of ten
 
@@ -40,10 +42,66 @@ _LONG_WORDS: Final = (
 )
 _WORD: Final = re.compile(r"[A-Z]?[a-z][a-z0-9]*|[A-Z0-9]+(?![a-z])")
 
+# The setting that each subject needs. Of several subjects in a name, the first one here applies.
+_SUBJECTS: Final = {
+    **dict.fromkeys(("encrypt", "encryption", "recipient"), "snapshot-recipients"),
+    **dict.fromkeys(("s3", "bucket"), "snapshot-dir"),
+    **dict.fromkeys(("backup", "snapshot", "archive"), "snapshot-schedule"),
+    **dict.fromkeys(("mtls", "ca", "cacert"), "trusted-ca-file"),
+    **dict.fromkeys(("auth", "authentication"), "root-password-file"),
+    **dict.fromkeys(("tls", "ssl", "cert", "certificate"), "cert-file"),
+    "token": "token",
+}
+# A name with any other word, such as backup-owner, may be meant for another program.
+_VOCABULARY: Final = frozenset(
+    {*_SUBJECTS, *(word for name in PROTECTED_SETTINGS for word in name.split("-"))}
+    | {"etcd", "dqlite", "py", "server", "cluster", "options", "settings", "config", "security", "transport"}
+    | {"enable", "use", "require", "cron", "interval", "directory", "path", "minimum"}
+)
+_ORDINARY_WORDS: Final = frozenset({"cores", "user"})  # they are no typos of "cors" and "use"
+# Other settings that give the same protection.
+_ALTERNATIVES: Final = {
+    "token": ("token-file",),
+    "token-file": ("token",),
+    "root-password-file": ("client-cert-auth",),
+    **{
+        port + name: (f"{port}cert-file", f"{port}auto-tls")
+        for port in ("", "peer-")
+        for name in ("cert-file", "key-file", "client-cert-file", "client-key-file", "auto-tls")
+    },
+}
+_BACKUP_SWITCHES: Final = frozenset({"snapshot-schedule", "snapshot-changes"})  # the other backup settings need one
+_NO_PROTECTION: Final = frozenset({"tls-max-version", "self-signed-cert-validity"})
+
 # The variables that the client commands read, without their prefix.
 _CLIENT_VARIABLES: Final = ("cacert", "cert", "key", "snapshot-identity")
 # Kubernetes sets such variables for every service, such as one named dqlite-py-backup.
 _SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST$|SERVICE_PORT|PORT$|PORT_\d+_)")
+
+
+class Misspelling(NamedTuple):
+    """An unknown key or variable that resembles a backup or security setting."""
+
+    meant: str | None  # the setting that it evidently stands for
+    value: Any
+    error: InvalidSetting  # to raise if a protection is lost
+
+    def loses_protection(self, given: Mapping[str, Any]) -> bool:
+        """Return whether a server with the ``given`` parsed settings lacks a protection that this name asks for."""
+        if self.meant is None or self.meant in _NO_PROTECTION or self.asks_for_nothing():
+            return False
+        if self.meant in BACKUP_SETTINGS - _BACKUP_SWITCHES and not any(map(given.get, _BACKUP_SWITCHES)):
+            return False
+        return not any(map(given.get, (self.meant, *_ALTERNATIVES.get(self.meant, ()))))
+
+    def asks_for_nothing(self) -> bool:
+        """Return whether the value is empty, means "off", or is the default. ``meant`` must be set."""
+        if not self.value or str(self.value).lower() in {"false", "no", "off", "0", "none", "disabled"}:
+            return True
+        setting = next(one for one in SETTINGS if one.name == self.meant)
+        with suppress(InvalidSetting):  # such a value differs from the default too
+            return bool(setting.parse(setting.name, self.value) == setting.parse(setting.name, setting.default))
+        return False
 
 
 def normalize_name(name: str) -> str:
@@ -73,15 +131,37 @@ def resembles_protected_setting(name: str) -> bool:
     )
 
 
-def suggest_protected_setting(name: str) -> str | None:
-    """Return the backup or security setting that ``name`` most likely stands for, if any."""
-    subject = re.sub("^(etcd)?(backups?|snapshots?)?", "", normalize_name(name))
-    backup_subjects = {one.removeprefix("snapshot-"): one for one in BACKUP_SETTINGS}
-    return backup_subjects.get(nearest(subject, backup_subjects) or "") or nearest(name, PROTECTED_SETTINGS)
+def _corrected(word: str, known: Iterable[str]) -> str | None:
+    """Return the item of ``known`` from which ``word`` differs by about one letter, if any."""
+    word = normalize_name(word)
+    if word in _ORDINARY_WORDS:
+        return None
+    return nearest(
+        word, (one for one in known if abs(len(normalize_name(one)) - len(word)) <= 1), SHORT_TYPO_SIMILARITY
+    )
 
 
-def refuse_misspelled_variables(environ: Mapping[str, str]) -> None:
-    """Raise InvalidSetting for an unknown variable that appears to configure backups or security."""
+def is_in_vocabulary(name: str) -> bool:
+    """Return whether ``name`` has only words that describe this server's backups or security."""
+    return all(_corrected(word, _VOCABULARY) for word in _WORD.findall(name))
+
+
+def intended_setting(name: str) -> str | None:
+    """Return the backup or security setting that the unknown ``name`` evidently stands for, if any."""
+    if typo := nearest(name, PROTECTED_SETTINGS, TYPO_SIMILARITY):
+        return typo
+    if not is_in_vocabulary(name):
+        return _corrected(name, PROTECTED_SETTINGS)
+    detail = re.sub("^(etcd)?(backups?|snapshots?)?", "", normalize_name(name)).replace("directory", "dir")
+    if found := nearest(detail, (one.removeprefix("snapshot-") for one in BACKUP_SETTINGS)):
+        return f"snapshot-{found}"
+    subjects = {_corrected(word, _SUBJECTS) for word in _WORD.findall(name)}
+    by_subject = next((setting for subject, setting in _SUBJECTS.items() if subject in subjects), None)
+    return nearest(name, PROTECTED_SETTINGS - BACKUP_SETTINGS) or by_subject
+
+
+def misspelled_variables(environ: Mapping[str, str]) -> Iterator[Misspelling]:
+    """Yield the unknown variables that appear to configure backups or security."""
     for prefix, names in ((ENV_PREFIX, (*_ALL_NAMES, *_CLIENT_VARIABLES)), (ETCD_ENV_PREFIX, _ALL_NAMES)):
         known = {env_variable_name(name, prefix) for name in names}
         for variable in sorted(environ.keys() - known):
@@ -89,10 +169,12 @@ def refuse_misspelled_variables(environ: Mapping[str, str]) -> None:
                 continue
             name = variable[len(prefix) :]
             if resembles_protected_setting(name) if prefix == ENV_PREFIX else _is_close_to_protected(name):
-                meant = nearest(name, _CLIENT_VARIABLES, TYPO_SIMILARITY) or suggest_protected_setting(name)
+                for_clients = nearest(name, _CLIENT_VARIABLES, TYPO_SIMILARITY)
+                meant = for_clients or intended_setting(name)
                 remedy = f"did you mean {env_variable_name(meant, prefix)}?" if meant else "see docs/flags.md"
                 reason = f"unknown variable that resembles a backup or security setting; {remedy}"
-                raise InvalidSetting(setting=variable, reason=reason)
+                error = InvalidSetting(setting=variable, reason=reason)
+                yield Misspelling(None if for_clients else meant, environ[variable], error)
 
 
 def _is_close_to_protected(name: str) -> bool:

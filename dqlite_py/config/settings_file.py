@@ -16,10 +16,12 @@ import yaml
 
 from dqlite_py.config.etcd_flags import NO_DISCOVERY_REASON, flag_aliases
 from dqlite_py.config.misspellings import (
+    Misspelling,
+    intended_setting,
+    is_in_vocabulary,
     nearest,
     normalize_name,
     resembles_protected_setting,
-    suggest_protected_setting,
 )
 from dqlite_py.config.settings import IneffectiveSettingNotice
 from dqlite_py.config.sources import SettingsFile, flag_names
@@ -61,7 +63,6 @@ _EXTENSION_PREFIX = "x-"  # of keys that are meant for other tools
 # If a typo left one of these unset, the server would found an empty cluster in another directory,
 # or accept connections without authentication. ``misspellings`` covers the other security settings.
 _CRITICAL = frozenset({"data-dir", "client-transport-security", "peer-transport-security"})
-_SECURITY_KEYS = frozenset((*SECTIONS["client-transport-security"], *SECTIONS["peer-transport-security"]))
 
 
 def read_config_file(path: str) -> dict[str, Any]:
@@ -70,7 +71,7 @@ def read_config_file(path: str) -> dict[str, Any]:
     A file named ``*.toml`` is parsed as TOML, and any other file as YAML or JSON. As in etcd, an
     unknown key is ignored; the result's ``notices`` lists such keys. Raises InvalidSetting if the
     file cannot be read or is malformed. It is also raised for an unknown key that resembles
-    data-dir, or a backup or security setting.
+    data-dir or a security section. ``load`` decides about keys that resemble other settings.
     """
     settings = SettingsFile(path)
     try:
@@ -103,7 +104,7 @@ def _flatten(settings: SettingsFile, entries: list[SettingsEntry]) -> None:
         elif entry.value is not None:
             if not _is_table(entry.value):
                 raise settings.error_at(f"{entry.key} must be a mapping of settings", entry.line)
-            for key, inner in _settings(settings, entry.value, section):
+            for key, inner in _settings(settings, entry.value, section, name):
                 settings.add_setting(section[key], inner.value, inner.key, inner.line)
 
 
@@ -112,7 +113,7 @@ def _is_table(value: Any) -> bool:
 
 
 def _settings(
-    settings: SettingsFile, entries: list[SettingsEntry], known: Iterable[str]
+    settings: SettingsFile, entries: list[SettingsEntry], known: Iterable[str], section: str = ""
 ) -> Iterator[tuple[str, SettingsEntry]]:
     """Match the entries of a settings file to the setting names in ``known``.
 
@@ -129,6 +130,8 @@ def _settings(
             yield name, entry
         else:
             settings.notices.append(_ignored(settings, entry, names.values(), critical))
+            if entry.key not in _OBSOLETE:
+                settings.misspellings += _misspellings(settings, entry, section)
 
 
 def _ignored(
@@ -136,46 +139,49 @@ def _ignored(
 ) -> IneffectiveSettingNotice:
     """Return the warning for an unknown key in the settings file.
 
-    Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``
-    or of a backup or security setting, or if it configures etcd's discovery, which is not supported.
+    Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``,
+    or if it configures etcd's discovery, which is not supported.
     """
     if entry.key == "discovery-config" and entry.value:  # etcd does not ignore it
         raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
     place = f"{entry.key} ({settings.path}, line {entry.line})"
     if replacement := _OBSOLETE.get(entry.key):
         return IneffectiveSettingNotice(place, f"etcd ignores this key too; the current setting is {replacement}")
-    suggestion, is_top_level = nearest(entry.key, known), "data-dir" in known
+    suggestion = nearest(entry.key, known)
     hint = f"; did you mean {suggestion}?" if suggestion else ""
-    if suggestion in critical or (suggestion in _SECURITY_KEYS and not is_top_level):
+    if suggestion in critical:
         raise settings.error_at(f"unknown setting {entry.key!r}{hint}", entry.line)
-    for path, inner in _unused_keys(entry):
-        if resembles_protected_setting(inner.key):
-            raise settings.error_at(
-                _explain_protected_key(path, inner.key, is_top_level and inner is entry), inner.line
-            )
     return IneffectiveSettingNotice(place, f"unknown setting{hint}")
+
+
+def _misspellings(settings: SettingsFile, entry: SettingsEntry, section: str) -> Iterator[Misspelling]:
+    """Yield the keys of an unknown entry in ``section`` that evidently stand for a backup or security setting."""
+    port = section.removesuffix("transport-security") if section.endswith("transport-security") else ""
+    for path, inner in _unused_keys(entry):
+        if port and (key := nearest(path, SECTIONS[section])):
+            meant, hint = SECTIONS[section][key], key
+        elif resembles_protected_setting(inner.key) and (found := intended_setting(port + inner.key)):
+            meant, hint = found, found if inner is entry and not section else f"{found} at the top level"
+        else:
+            continue
+        remedy = f"If the key is meant for another tool, prefix it with {_EXTENSION_PREFIX}"
+        error = settings.error_at(f"unknown setting {path!r}; did you mean {hint}? {remedy}", inner.line)
+        yield Misspelling(meant, inner.value, error)
 
 
 def _unused_keys(entry: SettingsEntry, parents: str = "") -> Iterator[tuple[str, SettingsEntry]]:
     """Yield an unknown entry and those nested in it, innermost first, each with its dotted path.
 
-    An entry that serves as a YAML anchor, or that is meant for another tool, is skipped.
+    An entry that serves as a YAML anchor, is meant for another tool, or has ``enabled: false`` is skipped.
     """
     if entry.is_anchor or entry.key.startswith(_EXTENSION_PREFIX):
         return
-    for inner in entry.value if _is_table(entry.value) else ():
+    nested = entry.value if _is_table(entry.value) and is_in_vocabulary(entry.key) else ()
+    if any(inner.key == "enabled" and str(inner.value).lower() == "false" for inner in nested):
+        return
+    for inner in nested:
         yield from _unused_keys(inner, f"{parents}{entry.key}.")
     yield parents + entry.key, entry
-
-
-def _explain_protected_key(path: str, key: str, is_top_level: bool) -> str:
-    """Return the error message for an unknown key that resembles a backup or security setting."""
-    if meant := suggest_protected_setting(key):
-        return f"unknown setting {path!r}; did you mean {meant}{'' if is_top_level else ' at the top level'}?"
-    return (
-        f"unknown setting {path!r}, which resembles a backup or security setting. See docs/flags.md for the "
-        f"settings, or prefix the key with {_EXTENSION_PREFIX} if it is meant for another tool"
-    )
 
 
 # --- decoding and parsing -------------------------------------------------------------------------

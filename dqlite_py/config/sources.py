@@ -9,7 +9,7 @@ from typing import Any
 from dqlite_py.config.backup_settings import RECOVERY_ONLY_FLAGS
 from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
-from dqlite_py.config.misspellings import nearest, refuse_misspelled_variables
+from dqlite_py.config.misspellings import Misspelling, misspelled_variables, nearest
 from dqlite_py.config.settings import SETTINGS, IneffectiveSettingNotice
 from dqlite_py.errors import InvalidSetting
 
@@ -46,6 +46,7 @@ class SettingsFile(dict[str, Any]):
         self.path = path
         self.is_blank = False  # the file has no key, not even one without a value
         self.notices: list[IneffectiveSettingNotice] = []  # about keys that are not settings
+        self.misspellings: list[Misspelling] = []
         self._locations: dict[str, tuple[int, str]] = {}
 
     def add_setting(self, flag: str, value: Any, key: str, line: int) -> None:
@@ -88,7 +89,6 @@ class SettingSources:
         self._flags = {name: value for name, value in flags.items() if value is not None}
         self._environ = environ
         self._file = file
-        refuse_misspelled_variables(environ)
         if file:
             self._warn_of_overridden()
         else:
@@ -133,6 +133,22 @@ class SettingSources:
         if flag.is_refused:
             raise InvalidSetting(setting=flag.name, reason=flag.reason)
         self.notices.append(IneffectiveSettingNotice(given.source, flag.reason))
+
+    def check_misspellings(self, values: Mapping[str, Any]) -> None:
+        """Raise InvalidSetting if an unknown name asks for a protection that the parsed ``values`` lack.
+
+        Other unknown names have a warning in ``notices`` afterwards.
+        """
+        suspects = list(self._file.misspellings) if isinstance(self._file, SettingsFile) else []
+        for variable in misspelled_variables(self._environ):
+            if all(notice.setting != variable.error.setting for notice in self.notices):
+                self.notices.append(IneffectiveSettingNotice(variable.error.setting, variable.error.reason))
+            # A file replaces a correctly spelled variable too, which is an error only for the recipients.
+            if not self._file or variable.meant == "snapshot-recipients":
+                suspects.append(variable)
+        for suspect in suspects:
+            if suspect.loses_protection({name: value for name, value in values.items() if self.find(name)}):
+                raise suspect.error
 
     def find_overridden(self, name: str) -> str:
         """Return the flag or variable for ``name`` that the settings file replaces; empty if there is none."""

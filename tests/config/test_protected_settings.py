@@ -1,4 +1,4 @@
-"""A mistake in a backup or security setting stops the server, and every list can be a YAML list."""
+"""A mistake in a backup or security setting stops the server if a protection is lost. Lists can be YAML lists."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.config.settings_file import read_config_file
 from dqlite_py.errors import InvalidSetting
 
 KEY = "age1ycrfayvyuae6k3p45jvhjt5ugud6yp0725966r0q9t688yqyxd2stkegc5"
-BASE = "name: n1\ndata-dir: data\nsnapshot-schedule: '@daily'\n"
+BASE = "name: n1\ndata-dir: data\nsnapshot-changes: 1m\n"
 Capture = pytest.CaptureFixture[str]
 
 
@@ -49,14 +49,13 @@ MEANT = {
     "etcd-snapshot-dir": "snapshot-dir",
     "backup_dir": "snapshot-dir",
     "snapshot-directory": "snapshot-dir",
-    "snapshot-change": "snapshot-changes",
     "tls-minimum-version": "tls-min-version",
     "peer-trusted-ca": "peer-trusted-ca-file",
     "cipher-suite": "cipher-suites",
     "restore-untill": "restore-until",
     **dict.fromkeys(("snapshot-encryption", "snapshot-cron", "snapshots", "encrypt", "encrpytion", "bakcup"), ""),
-    **dict.fromkeys(("etcd-s3", "etcd-s3-bucket", "secrets-encryption", "agent-token", "ageRecipients"), ""),
-    **dict.fromkeys(("tls", "ssl-cert", "enable-auth", "ENCRYPTBACKUPS", "snapshot.recipients"), ""),
+    **dict.fromkeys(("etcd-s3", "etcd-s3-bucket", "tokne", "ageRecipients"), ""),
+    **dict.fromkeys(("tls", "ssl-cert", "enable-auth", "ENCRYPT_BACKUPS", "snapshot.recipients"), ""),
 }
 
 
@@ -76,7 +75,6 @@ def test_a_key_that_resembles_a_backup_or_security_setting_is_refused(key: str, 
         (f"socket-options:\n  snapshot-recipients: {KEY}\n", "snapshot-recipients"),
         ("client-transport-security:\n  crl-file: a.pem\n", "crl-file"),
         ("peer-transport-security:\n  alowed-cn: member\n", "alowed-cn"),
-        (f"snapshot-recipients: {KEY}\nsnapshot-recipient: {KEY}\n", "snapshot-recipient"),
         (f"x-key: &key {KEY}\nsnapshot-recipient: *key\n", "snapshot-recipient"),
         (f"shared: &shared\n  snapshot-recipient: {KEY}\n<<: *shared\n", "snapshot-recipient"),
     ],
@@ -86,8 +84,8 @@ def test_a_nested_or_indirect_key_is_refused(content: str, key: str) -> None:
 
 
 def test_json_and_toml_are_checked_too() -> None:
-    assert "snapshot-recipients" in refusal(json.dumps({"data-dir": "data", "snapshot_recipient": KEY}), "a.json")
-    assert "snapshot-recipients" in refusal(f'data-dir = "data"\n[snapshot]\nrecipients = "{KEY}"\n', "a.toml")
+    assert "snapshot-recipients" in refusal(json.dumps({"snapshot-changes": "1m", "snapshot_recipient": KEY}), "a.json")
+    assert "snapshot-recipients" in refusal(f'snapshot-changes = "1m"\n[snapshot]\nrecipients = "{KEY}"\n', "a.toml")
 
 
 @pytest.mark.parametrize(
@@ -97,7 +95,13 @@ def test_json_and_toml_are_checked_too() -> None:
         *(f"{key}: x\n" for key in ("snapshot-cout", "max-snapshot", "snapshot-catchup-entry", "log-levle")),
         *(f"{key}: x\n" for key in ("ca-file", "peer-ca-file", "grpc-additional-server-options", "x-backup-owner")),
         "client-transport-security: {allowed-cn: [], skip-client-san-verification: false}\n",
-        "labels: {rack: a, owner: b}\n",
+        *(f"{key}: x\n" for key in ("secrets-encryption", "agent-token", "backup-owner", "security-contact")),
+        *(f"{key}: x\n" for key in ("tls-san", "cores", "store", "backup-user", "snapshot-change", "tls-max-verison")),
+        *("tls: false\n", "etcd-s3: no\n", "snapshot-recipient:\n", "etcd-snapshot-retention: 5\n"),
+        *("auto-tls: true\ntls: true\n", "token: a\ntoken-flie: b\n", "backup: {enabled: false, dir: x}\n"),
+        f"snapshot-recipients: {KEY}\nsnapshot-recipient: {KEY}\n",
+        "peer-transport-security: {auto-tls: true, autotsl: true}\n",
+        "labels: {rack: a, backup: daily, token: x}\n",
         "tls: &tls {auto-tls: true}\npeer-transport-security: *tls\n",
         f"backup-key: &key {KEY}\nsnapshot-recipients: *key\n",
     ],
@@ -119,10 +123,13 @@ def test_no_typo_in_a_backup_or_security_setting_is_ignored(seed: int) -> None:
     choose = random.Random(seed)
     for setting in SETTINGS:
         typo = misspell(setting.name, choose)
+        if setting.name in {"tls-max-version", "self-signed-cert-validity"}:
+            continue
+        backups = {"snapshot-schedule": "@daily"} if setting.name == "snapshot-changes" else {"snapshot-changes": "1m"}
         if setting.topic in {Topic.BACKUPS, Topic.TLS, Topic.AUTH} and typo not in flag_names():
-            assert typo in refusal(f"data-dir: data\n{typo}: x\n")
+            assert typo in refusal(yaml.safe_dump(backups | {typo: "x"}))
             with pytest.raises(InvalidSetting) as refused:
-                load({}, {env_variable_name(typo): "x"}, {})
+                load(backups, {env_variable_name(typo): "x"}, {})
             assert refused.value.setting == env_variable_name(typo)
 
 
@@ -138,7 +145,7 @@ def test_no_typo_in_a_backup_or_security_setting_is_ignored(seed: int) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        ("server", "--check-config"),
+        ("server", "--check-config", "--snapshot-changes=1m"),
         ("snapshot", "save", "new.zip", "--data-dir=data"),
         ("snapshot", "rewind", "new.zip"),
     ],
@@ -159,9 +166,33 @@ def test_only_the_server_checks_the_variables_of_etcd(
     variable: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv(variable, KEY)
-    assert main(["server", "--check-config"]) == 2
+    assert main(["server", "--check-config", "--snapshot-changes=1m"]) == 2
     assert f" {variable}: " in capsys.readouterr().err
     assert main(["snapshot", "list", "--dir=."]) == 0
+
+
+@pytest.mark.parametrize(
+    ("variable", "flags", "file"),
+    [
+        ("ETCD_CERTFILE", {"cert-file": "a.crt", "key-file": "a.key"}, {}),
+        ("ETCD_CLIENT_KEYFILE", {"auto-tls": "true"}, {}),
+        ("ETCD_CERTFILE", {}, {"name": "n1"}),
+        ("ETCD_SNAPSHOTS_DIR", {}, {}),
+        ("DQLITE_PY_SNAPSHOT_RECIPIENT", {}, {}),
+        ("DQLITE_PY_BACKUP_OWNER", {}, {}),
+        ("DQLITE_PY_CA_CERT", {}, {}),
+    ],
+)
+def test_a_variable_gets_one_warning_if_no_protection_is_lost(
+    variable: str, flags: dict[str, str], file: dict[str, str]
+) -> None:
+    assert [notice.setting for notice in load(flags, {variable: "x"}, file).notices] == [variable]
+
+
+def test_a_command_that_writes_no_snapshot_only_warns(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    monkeypatch.setenv("DQLITE_PY_SNAPSHOT_RECIPIENT", KEY)
+    assert main(["snapshot", "list", "--dir=."]) == 0
+    assert "DQLITE_PY_SNAPSHOT_RECIPIENT " in capsys.readouterr().err
 
 
 def test_variables_of_clients_and_other_programs_are_accepted() -> None:
