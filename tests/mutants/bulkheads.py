@@ -9,9 +9,9 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="bulkhead-keyspace-queries-share-etcds-readers",
-        within="HostedDatabase._run_read",
-        old="self._tenant_read_scheduler.run(as_tenant)",
-        new="self._read_scheduler.run(as_tenant)",
+        within="ReaderThreads.run",
+        old="self._tenant_scheduler.run(as_tenant)",
+        new="self.server_scheduler.run(as_tenant)",
         slip="one pool of readers is enough for one database",
         breaks="SQL on the etcd database does not delay key lists",
         chosen_from="code",

@@ -88,7 +88,7 @@ def test_a_running_query_restarts_after_a_suspension(tmp_path: Path) -> None:
 
         def count(session: apsw.Connection) -> Any:
             if not attempts_s:
-                hosted_on(leader).suspend_sql_client_reads()
+                hosted_on(leader).readers.suspend_sql_client_reads()
             attempts_s.append(asyncio.get_running_loop().time())
             return session.execute(f"{numbers} SELECT count(*) FROM n").get
 

@@ -439,7 +439,7 @@ class Checkpointer:
             if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:
                 patience_s = 0.0
             elif self._is_urgent or self._log_has_waited_too_long():
-                run.hosted.suspend_sql_client_reads()
+                run.hosted.readers.suspend_sql_client_reads()
             run.hosted.db.interrupt_readers(patience_s)
             if (leaving := run.hosted.leave_abandoned_locks()) is not None:
                 self._tasks.spawn(asyncio.wait_for(leaving, None))

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
@@ -32,14 +32,14 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.loop.promise import Promise
-from dqlite_py.loop.tenants import CURRENT_TENANT
 from dqlite_py.replica.contract import DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FailStopWorker
 from dqlite_py.replica.storage.partial_transactions import PartialTransactionFile
-from dqlite_py.replica.storage.read_scheduler import ReadAttempts, ReadScheduler
+from dqlite_py.replica.storage.read_scheduler import ReadAttempts
+from dqlite_py.replica.storage.reader_threads import ReaderThreads
 from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
 from dqlite_py.sqlite.readers import ReadCancellation
@@ -51,7 +51,6 @@ _ROLLBACK_RETRY_S = 0.002
 _OPENING_POLL_S = 0.05
 _FREE_WAL_TRIES = 250
 _FREE_WAL_S = 0.05
-_SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete
 _DIGEST_CHUNK_BYTES = 1 << 20
 MAX_UNSAVED_CHECKSUMS = 65_536  # a few megabytes, while a file gets its first checksums
 
@@ -160,8 +159,7 @@ class HostedDatabase:
         self._leaving: asyncio.Future[None] | None = None  # see ``leave_abandoned_locks``
         self.writer: Worker = workers.create_worker(f"{record.name}-writer")
         self.checkpoint_worker: Worker = FailStopWorker(workers.create_worker(f"{record.name}-checkpoint"))
-        self._make_readers(workers)
-        self._tenants_suspended: asyncio.TimerHandle | None = None
+        self.readers = ReaderThreads(record.name, database, workers, limits, is_primary=machine.has_derived_state)
         # One slot for each read on a caller's thread. The primary database allows no such reads.
         self._caller_thread_slots = [] if machine.has_derived_state else list(range(limits.max_caller_thread_readers))
         # Each batch gets a number before it executes. The fast paths of reads apply only while all
@@ -170,24 +168,6 @@ class HostedDatabase:
         self.long_batch_number = 0  # of the last batch that may delete any number of etcd's keys
         self._rollback: asyncio.Future[None] | None = None
         self.is_rolling_back = False  # a rollback has been requested and has not finished
-
-    def _make_readers(self, workers: WorkerFactory) -> None:
-        """Create the database's reader threads.
-
-        In the primary database, SQL queries and etcd reads have separate pools.
-        """
-
-        def pool(role: str, size: int) -> list[Worker]:
-            return [workers.create_worker(f"{self.record.name}-{role}-{n}") for n in range(size)]
-
-        size = self._limits.reader_threads
-        if self.machine.has_derived_state:
-            own, for_sql = pool("reader", size), pool("sql-reader", size)
-            self._readers = own + for_sql
-            self._read_scheduler, self._tenant_read_scheduler = (ReadScheduler(own), ReadScheduler(for_sql))
-        else:
-            self._readers = pool("reader", size + 1)  # one user may occupy all but one
-            self._read_scheduler = self._tenant_read_scheduler = ReadScheduler(self._readers)
 
     def status(self) -> DatabaseStatus:
         """Return the database's name, size, quota and last write index."""
@@ -340,9 +320,9 @@ class HostedDatabase:
         if self.damage.unusable_file_error is not None:
             raise self.damage.unusable_file_error
         if self.machine.has_derived_state:
-            await self.writer.run(lambda: self.db.open_sql(readers=len(self._readers)))
+            await self.writer.run(lambda: self.db.open_sql(readers=len(self.readers.workers)))
         else:
-            self.db.end_replay(readers=len(self._readers) + len(self._caller_thread_slots))
+            self.db.end_replay(readers=len(self.readers.workers) + len(self._caller_thread_slots))
         self.is_sql_open = True
 
     async def open_connections(self) -> None:
@@ -477,7 +457,7 @@ class HostedDatabase:
                 raise ReadInterrupted
             try:
                 await self.open_connections()
-                return await self._run_read(job)
+                return await self.readers.run(job)
             except CorruptFile as error:
                 await self.wait_for_repair_then_raise(error)
             except ReadInterrupted:
@@ -485,35 +465,6 @@ class HostedDatabase:
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
                 # Not before the first attempt, because a rollback may be queued behind a slow write.
                 await self.wait_for_rollback()
-
-    def _run_read(self, job: Callable[[ReadCancellation], T]) -> Awaitable[T]:
-        if CURRENT_TENANT.get() is None:
-            return self._read_scheduler.run(job)
-
-        def as_tenant(stop: ReadCancellation) -> T:
-            if self._tenants_suspended is not None:
-                raise ReadInterrupted
-            stop.must_yield = partial(self._must_tenant_yield, self.db.wal_bytes)
-            return job(stop)
-
-        return self._tenant_read_scheduler.run(as_tenant)
-
-    def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
-        """(on a reader thread) Return whether a SQL client's read transaction must end now.
-
-        A read transaction keeps the in-memory WAL from being freed. It must end in two cases:
-
-        - SQL queries are suspended, so that a checkpoint can finish.
-        - The query reads etcd's database, whose WAL has grown by its soft size limit during the
-          query and is at least half full. A full WAL would block etcd's writes.
-        """
-        if self._tenants_suspended is not None:
-            return True
-        if not self.machine.has_derived_state:
-            return False
-        wal_bytes, limits = self.db.wal_bytes, self._limits
-        has_grown = wal_bytes - wal_bytes_at_start >= limits.wal_soft_limit_bytes
-        return has_grown and 2 * wal_bytes >= limits.wal_hard_limit_bytes
 
     def leave_abandoned_locks(self) -> asyncio.Future[None] | None:
         """Start to free the database from the locks of reads that cannot be stopped, if there are any.
@@ -524,16 +475,6 @@ class HostedDatabase:
             return None
         self._leaving = self.writer.run(self.db.leave_abandoned_locks)
         return self._leaving
-
-    def suspend_sql_client_reads(self) -> None:
-        """Interrupt SQL clients' queries and briefly admit none, so that a checkpoint can finish."""
-        if self._tenants_suspended is not None:
-            self._tenants_suspended.cancel()
-        loop = asyncio.get_running_loop()
-        self._tenants_suspended = loop.call_later(_SUSPENSION_S, self._resume_tenant_reads)
-
-    def _resume_tenant_reads(self) -> None:
-        self._tenants_suspended = None
 
     def read_on_caller_thread(self, query: Callable[[SqlConnection], T | None]) -> T | None:
         """(on any thread) Run a one-statement query on the calling thread, as a fast path.
@@ -629,7 +570,7 @@ class HostedDatabase:
     async def check_integrity(self, find_problems: Callable[[SqlConnection], list[str]]) -> list[str]:
         """Run an integrity check on a reader thread, and return the problems that it reports."""
         await self.open_connections()
-        return await self._read_scheduler.run(lambda stop: self.db.read(find_problems, stop=stop))
+        return await self.readers.server_scheduler.run(lambda stop: self.db.read(find_problems, stop=stop))
 
     async def check_pages(self, first: int, count: int) -> int:
         """Verify the checksums of ``count`` pages from ``first``; return how many were checked.
@@ -666,8 +607,7 @@ class HostedDatabase:
     async def close(self) -> None:
         """Close all connections and stop the threads, without writing anything."""
         self.is_sql_open = False
-        self._read_scheduler.close()
-        self._tenant_read_scheduler.close()
+        self.readers.stop_scheduling()
         while True:
             try:
                 await self.writer.run(self.db.close)
@@ -677,6 +617,6 @@ class HostedDatabase:
             break
         # A base file may still be being written for a caller that was cancelled.
         await self.checkpoint_worker.run_inline_if_idle(_no_op)
-        for worker in (self.writer, self.checkpoint_worker, *self._readers):
+        for worker in (self.writer, self.checkpoint_worker, *self.readers.workers):
             worker.close()
         self._repair_ended.set()
