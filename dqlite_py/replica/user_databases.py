@@ -45,7 +45,7 @@ from dqlite_py.replica.storage.spool import ResultSpool
 from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.routing import LeaderRouter
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, SnapshotMemory
 from dqlite_py.sqlite.readers import ReadCancellation, current_cancellation
 from dqlite_py.vfs.file_header import empty_database_image

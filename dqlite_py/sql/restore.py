@@ -27,7 +27,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.storage.scratch import ScratchDirectory
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import require_write_permission, unpack_caller, wait_for_own_write
 from dqlite_py.sql.admission import tenant_of

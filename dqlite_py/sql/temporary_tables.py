@@ -21,7 +21,7 @@ from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sql import temporary_copies
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting

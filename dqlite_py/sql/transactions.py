@@ -24,7 +24,7 @@ from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sql import early_reads, idempotency, values
 from dqlite_py.sql.access import (
     CONNECTION_STATE_SUFFIX,

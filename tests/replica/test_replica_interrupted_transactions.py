@@ -15,7 +15,7 @@ from dqlite_py.errors import (
     RequestTimeout,
     TransactionEnded,
 )
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.statement_errors import StatementAbandoned, abandoned_statement_error
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import LeaderChanged, NotLeader, StatementFailed, TransactionEnded
-from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import (
     assert_identical,

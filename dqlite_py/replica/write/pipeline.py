@@ -26,13 +26,8 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase, Speculativ
 from dqlite_py.replica.write.commit_group import CommitGroup, MergeableCommit
 from dqlite_py.replica.write.space_ledger import FixedReservation, SpaceLedger
 from dqlite_py.replica.write.write_budget import disk_cost_of, write_budget_for
-from dqlite_py.replica.write.write_queue import (
-    GroupCommitDelay,
-    WriteLockScheduler,
-    WriteQueue,
-    fail_promise,
-    resolve_promise,
-)
+from dqlite_py.replica.write.write_lock import WriteLockScheduler
+from dqlite_py.replica.write.write_queue import GroupCommitDelay, WriteQueue, fail_promise, resolve_promise
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.sqlite.statement_errors import StatementAbandoned
 from dqlite_py.vfs import frames
