@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -24,6 +23,7 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.seams import Clock
+from dqlite_py.sqlite.abandoned_locks import AbandonedLocks
 from dqlite_py.sqlite.batch import BatchRunner, TransactionWriteBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
 from dqlite_py.sqlite.connections import (
@@ -37,6 +37,7 @@ from dqlite_py.sqlite.connections import (
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES, FrozenFile, FrozenResources
 from dqlite_py.sqlite.open_connections import OpenConnections
+from dqlite_py.sqlite.page_deltas import PageDeltas
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot, ReadSnapshots, SnapshotMemory
 from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
@@ -58,9 +59,7 @@ from dqlite_py.vfs.frames import (
     LargeCommit,
     PreviousPageReader,
     capture_commit,
-    decode,
     drop_checkpointed_frames,
-    encode_deltas,
     inject_frames,
     prune_superseded_pages,
     roll_back_frames,
@@ -82,10 +81,8 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
 MIN_FRAMES_TO_PRUNE: Final = 256  # new frames from which a scan for superseded pages pays off
-log = logging.getLogger(__name__)
 
 _RETRY_MS: Final = 2
-_NEW_INDEX_RETRY_MS: Final = 1000
 
 
 class BatchOutcome(NamedTuple):
@@ -169,24 +166,17 @@ class Database:
         """
         self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
-        self._extensions, self._refuse, self._temporary = extensions, refuse, temporary
-        self._abandoned: set[apsw.Connection] = set()  # those that hold locks in the current wal-index
-        self._index_owner: tuple[apsw.Connection, str] | None = None  # and its file, once the wal-index was replaced
+        self._extensions, self._refuse = extensions, refuse
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_commit_bytes // page_size
         self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
         self._staged_frames = self.staged_batches = 0  # of an unfinished multi-part commit
         self._reader_count = 0
         self._may_speculate = False  # the latest write is a local transaction, not an injected commit
-        # The state that the latest commit was applied to.
-        self._last_commit_start = WalPosition(0, 0, 0)
-        # For each page with a delta since the last checkpoint: the position its latest delta is
-        # based on.
-        self._deltas: dict[int, WalPosition] = {}
-        # The error from reading the page that a delta is based on.
-        self._damage: CorruptFile | None = None
         self.checksums = checksums or PageChecksums(page_size)
         self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.checksums, temporary)
+        self._abandoned = AbandonedLocks(path, page_size, self._vfs, temporary)
+        self.deltas = PageDeltas(path, self._wal, self.checksums, self._read_file_page)
         require_no_leftover_journals(path)
         self._connections: OpenConnections | None = None
         self._replaying, self._closed = True, False
@@ -229,7 +219,8 @@ class Database:
         self._index = WalIndex(self._lock_connection, self.page_size)
         if self._index.is_initialised and STATEMENT_SUPERVISOR.abandoned:  # one has outlived the closed database
             self._index.unmap()
-            self._index_owner, self._index = self._open_new_index()
+            owner, self._index = self._abandoned.open_new_index()
+            self._abandoned.adopt(owner)
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
         require_no_leftover_journals(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log
@@ -306,7 +297,7 @@ class Database:
             frozen.release_file()
         self._wal.truncate_frames(0)  # this also frees the overflow files
         self._index.unmap()
-        self._close_index_owner()
+        self._abandoned.close()
         self._lock_connection.close()
         self._vfs.unregister()
 
@@ -388,7 +379,7 @@ class Database:
         """
         self._snapshots.detach(pooled, stuck)
         if stuck is pooled:
-            self._abandoned.add(pooled)
+            self._abandoned.holders.add(pooled)
         else:
             _close_when_idle(pooled)
         return STATEMENT_SUPERVISOR.retry_on_oom(partial(self._connect, self._extensions, query_only=True))
@@ -396,12 +387,12 @@ class Database:
     def close_abandoned(self, connection: apsw.Connection) -> None:
         """Close a detached connection, whose statement has finally ended. Thread-safe."""
         connection.close(True)
-        self._abandoned.discard(connection)
+        self._abandoned.holders.discard(connection)
 
     @property
     def has_abandoned_locks(self) -> bool:
         """Whether a statement that cannot be stopped holds a lock in the wal-index. Thread-safe."""
-        return bool(self._abandoned)
+        return bool(self._abandoned.holders)
 
     def _detach_writer(self, stuck: apsw.Connection) -> None:
         """Discard the transaction of the writer thread, whose statement on ``stuck`` was abandoned."""
@@ -409,7 +400,7 @@ class Database:
         opened.runner.is_abandoned, self._transaction_start = True, None
         self._snapshots.detach(None, stuck)
         opened.writers.abandon_current()
-        self._abandoned.add(opened.writers.current)
+        self._abandoned.holders.add(opened.writers.current)
         self._restore_before_batch()
         self.leave_abandoned_locks()
 
@@ -419,7 +410,7 @@ class Database:
         This rolls back the open transaction, interrupts the reads and waits for them, and leaves the
         connections closed until they are needed. No commit is lost.
         """
-        while self._abandoned and not self._closed:
+        while self._abandoned.holders and not self._closed:
             self.abort_transaction()
             try:
                 with self._checkpoint_lock():
@@ -433,11 +424,10 @@ class Database:
     def _replace_index(self) -> None:
         """Leave the WAL and the wal-index to the abandoned statements, and continue with copies.
 
-        SQLite changes the wal-index when such a statement finally ends, so breaking its locks would not
-        be enough. The caller has closed the connections, and holds the checkpoint lock, which is also held
-        in the new index. Raises ReadersBusy if the new index cannot be created yet.
+        The caller has closed the connections, and holds the checkpoint lock, which is also held in the new
+        index. Raises ReadersBusy if the new index cannot be created yet.
         """
-        owner, index = self._open_new_index()
+        owner, index = self._abandoned.open_new_index()
         frames, page_count = self._index.frame_and_page_count()
         release_wal_frame_memory(self._wal)
         wal = self._wal = self._wal.retire(frames + self._staged_frames)
@@ -447,37 +437,10 @@ class Database:
         index.try_lock(CHECKPOINT_LOCK)
         self._vfs.use_wal(wal)
         self._snapshots.use_wal(wal)
+        self.deltas.use_wal(wal)
         old, self._index = self._index, index
         old.unmap()
-        self._close_index_owner()
-        self._index_owner = owner
-        self._abandoned.clear()
-
-    def _open_new_index(self) -> tuple[tuple[apsw.Connection, str], WalIndex]:
-        """Return an empty wal-index with its connection and file, which later connections share."""
-        assert self._temporary is not None
-        with ExitStack() as cleanup:
-            try:
-                path = self._temporary.create_named()
-                cleanup.callback(self._temporary.remove, path)
-                cleanup.callback(self._vfs.use_index_of, self._index_owner[1] if self._index_owner else "")
-                self._vfs.use_index_of(path)
-                connection = STATEMENT_SUPERVISOR.retry_on_oom(partial(open_unconfigured, self._vfs, self.path))
-                cleanup.callback(connection.close)
-                assert self._vfs.latest_main_file is not None
-                self._vfs.latest_main_file.xLock(apsw.SQLITE_LOCK_SHARED)
-            except apsw.Error as error:
-                log.warning("cannot create a new wal-index yet", extra={"path": self.path, "error": str(error)})
-                apsw.sleep(_NEW_INDEX_RETRY_MS)
-                raise ReadersBusy from error
-            index = WalIndex(connection, self.page_size)
-            cleanup.pop_all()
-        return (connection, path), index
-
-    def _close_index_owner(self) -> None:
-        if self._index_owner is not None and self._temporary is not None:
-            self._index_owner[0].close()
-            self._temporary.remove(self._index_owner[1])
+        self._abandoned.adopt(owner)
 
     # --- positions --------------------------------------------------------------------------------
     def _end(self) -> WalPosition:
@@ -545,7 +508,7 @@ class Database:
         """
         if self._wal.checkpointed_frames == self._index.max_frame:
             return 0
-        return max(0, self.size_bytes - self.file_size_bytes) + len(self._deltas) * self.page_size
+        return max(0, self.size_bytes - self.file_size_bytes) + len(self.deltas.base_positions) * self.page_size
 
     # --- writing ----------------------------------------------------------------------------------
     def inject_commit(self, batch: FrameBatch) -> WalPosition:
@@ -708,48 +671,20 @@ class Database:
         batch = capture_commit(wal, first, end, self._large_frames)
         if batch.page_count != page_count:
             raise InvariantBroken(detail="the commit and the wal-index differ in size")
-        self._last_commit_start, self._position = before, self._end()
+        self.deltas.latest_commit_start, self._position = before, self._end()
         return batch
 
-    # --- page deltas ------------------------------------------------------------------------------
-    def delta_bases(self, batch: FrameBatch) -> dict[int, bytes]:
-        """Return the image that each page of the latest commit had before it, by page number.
-
-        The image is empty if other members might not have the same one, so that the page is encoded in
-        full. That applies to a page beyond the previous end of the database. It also applies to a page
-        of the file that has no checksum, because it may be damaged on this member.
-        """
-        start, has_checksum = self._last_commit_start, self.checksums.has_checksum
-        before, newest = self._page_reader_at(start), self._wal.latest_frame_by_page(self._frame_offset(start))
-        return {
-            number: before(number) if number <= start.page_count and (number in newest or has_checksum(number)) else b""
-            for number, _ in batch.pages
-        }
-
-    def encode_deltas(self, batch: FrameBatch) -> bytes:
-        """Encode the pages of the latest commit as deltas against their ``delta_bases``."""
-        return encode_deltas(batch, self.delta_bases(batch).__getitem__)
-
+    # --- log entries ------------------------------------------------------------------------------
     def has_shrunk_in_latest_commit(self) -> bool:
         """Return whether the latest commit has reduced the number of pages."""
-        return self._position.page_count < self._last_commit_start.page_count
-
-    def decode_pages_from_entry(self, data: bytes) -> FrameBatch:
-        """Decode the changed pages of the next commit from the data of a Raft log entry.
-
-        A page may be encoded as a delta against its previous image. If this database lacks that
-        image, the page is returned as the placeholder LOST_PAGE. ``inject_commit`` accepts the
-        placeholder, and a later read of the page reports it as damaged.
-        """
-        return decode(data, self._page_reader_at(self._position))
+        return self._position.page_count < self.deltas.latest_commit_start.page_count
 
     def append_entry_pages_to_wal(self, data: bytes) -> CorruptFile | None:
         """Decode the pages of a committed Raft log entry, and append them to the WAL.
 
         Returns an error if a page could not be reconstructed from its delta, and otherwise None.
         """
-        self._damage = None
-        batch = self.decode_pages_from_entry(data)
+        batch = self.deltas.decode(data, self._position)
         self.inject_commit(batch)
         lost = next((number for number, image in batch.pages if not image), 0)
         if not lost:
@@ -759,34 +694,13 @@ class Database:
             detail = f"the file has only {size_bytes} bytes, and page {lost} is missing"
             return DamagedPage(path=self.path, detail=detail, page=lost)
         detail = f"page {lost} differs from the page that a change in the Raft log is based on"
-        return self._damage or CorruptFile(path=self.path, detail=detail)
+        return self.deltas.damage or CorruptFile(path=self.path, detail=detail)
 
     def has_lost_pages(self) -> bool:
         """Return whether any page is missing because it could not be rebuilt from a delta."""
         frames, page_count = self._index.frame_and_page_count()
         images, newest = self._wal.page_images, self._wal.latest_frame_by_page(frames)
         return any(images[at] == LOST_PAGE for number, at in newest.items() if number <= page_count)
-
-    def _page_reader_at(self, end: WalPosition) -> PreviousPageReader:
-        """Return a function that reads a database page as it was at the WAL position ``end``.
-
-        A log entry may store a page as a delta against this earlier image. The function records the
-        number of each page that it reads. A checkpoint saves the recorded pages before overwriting
-        them, so that the deltas can be replayed after a crash.
-        """
-        wal, deltas = self._wal, self._deltas
-        newest = wal.latest_frame_by_page(self._frame_offset(end))
-
-        def before(number: int) -> bytes:
-            deltas[number] = end
-            frame = newest.get(number)
-            try:
-                return self._read_file_page(number) if frame is None else wal.read_page(frame)
-            except DamagedPageError as error:
-                self._damage = DamagedPage(path=self.path, detail=str(error), page=number)
-                return LOST_PAGE
-
-        return before
 
     # --- interactive transactions -----------------------------------------------------------------
     def begin(self, max_frames_bytes: int = UNLIMITED_BYTES) -> None:
@@ -892,7 +806,7 @@ class Database:
             self._close_connections()
             self.is_dormant |= was_open  # it stays dormant if the connections cannot be opened
             self._staged_frames = self.staged_batches = 0
-            if self._abandoned:
+            if self._abandoned.holders:
                 self._replace_index()
             roll_back_frames(self._wal, self._index, self._frame_offset(committed), committed.page_count)
         self._position = committed
@@ -913,7 +827,7 @@ class Database:
         if wal.checkpointed_frames:
             saved = WalPosition(wal.generation, wal.dropped_frames + wal.checkpointed_frames, 0)
             if drop_checkpointed_frames(wal, self._index, limit_pause=limit_pause):
-                self._deltas = {n: end for n, end in self._deltas.items() if end >= saved}
+                self.deltas.forget_before(saved)
                 if wal.generation != saved.generation:
                     self._position = self._committed = self._end()
         return self._index.max_frame == 0
@@ -1046,7 +960,7 @@ class Database:
                 frozen.preserve(numbers)
             self.preserve_frozen_pages(after=end.page_count)  # the file may be truncated
             if save is not None:
-                save({one for one in numbers if one in self._deltas}, self._read_file_page_or_lost)
+                save({one for one in numbers if one in self.deltas.base_positions}, self._read_file_page_or_lost)
 
         with self._checkpoint_lock():  # this also prevents a WAL restart
             wal = self._wal

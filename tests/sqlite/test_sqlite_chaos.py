@@ -104,7 +104,7 @@ class Chaos:
             if outcome.batch is not None:
                 assert isinstance(outcome.batch, FrameBatch)
                 whole = self.random.random() < 0.2
-                encoded = encode if whole else self.leader.database.encode_deltas
+                encoded = encode if whole else self.leader.database.deltas.encode
                 self.pending.append((outcome, encoded(outcome.batch)))
 
     def commit(self) -> None:

@@ -397,8 +397,8 @@ class WritePipeline:
                 return outcome, metadata, frames.encode(changed)
             is_mergeable = may_merge and len(changed.pages) * changed.page_size <= self._group_bytes
             if is_mergeable and not hosted.db.has_shrunk_in_latest_commit():
-                return outcome, metadata, MergeableCommit(changed, hosted.db.delta_bases(changed))
-            return outcome, metadata, hosted.db.encode_deltas(changed)
+                return outcome, metadata, MergeableCommit(changed, hosted.db.deltas.bases(changed))
+            return outcome, metadata, hosted.db.deltas.encode(changed)
 
         run = hosted.writer.run_inline_if_idle if inline else hosted.writer.run
         future = run(job)

@@ -68,7 +68,7 @@ def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> Ba
     outcome = execute(leader, *jobs)
     if outcome.batch is not None:
         assert isinstance(outcome.batch, FrameBatch)
-        deltas = leader.encode_deltas(outcome.batch)
+        deltas = leader.deltas.encode(outcome.batch)
         leader.set_committed(outcome.position)
         for follower in followers:
             assert not follower.append_entry_pages_to_wal(deltas)
