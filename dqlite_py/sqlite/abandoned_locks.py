@@ -20,9 +20,7 @@ from dqlite_py.sqlite.connections import (
 )
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
-from dqlite_py.vfs.wal import (
-    WalIndex,
-)
+from dqlite_py.vfs.wal_index import WalIndex
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,8 @@ from dqlite_py.sqlite.connections import Refusal, translate_error
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, ThreadAbandoned, roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.sqlite.writers import WriterConnections
-from dqlite_py.vfs.wal import BUDGET_CHECK_INTERVAL_FRAMES, NO_LIMIT, VirtualWal, WalIndex
+from dqlite_py.vfs.wal import BUDGET_CHECK_INTERVAL_FRAMES, NO_LIMIT, VirtualWal
+from dqlite_py.vfs.wal_index import WalIndex
 
 T = TypeVar("T")
 WriteJob = Callable[[apsw.Connection], Any]

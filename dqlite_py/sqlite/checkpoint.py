@@ -15,7 +15,9 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.errors import DiskFull
-from dqlite_py.vfs.wal import FILE_READ_LOCK, MainFileOpener, VirtualWal, WalIndex, open_real_file
+from dqlite_py.vfs.files import MainFileOpener, open_real_file
+from dqlite_py.vfs.wal import VirtualWal
+from dqlite_py.vfs.wal_index import FILE_READ_LOCK, WalIndex
 
 # An fsync of any other file may have to wait for the unsynced data of this one.
 MAX_UNSYNCED_BYTES: Final = 2 << 20

@@ -54,6 +54,7 @@ from dqlite_py.vfs.file_header import (
     page_count_from_header,
     page_size_from_header,
 )
+from dqlite_py.vfs.files import MainFileOpener, open_real_file, require_no_leftover_journals
 from dqlite_py.vfs.frames import (
     FrameBatch,
     LargeCommit,
@@ -65,16 +66,8 @@ from dqlite_py.vfs.frames import (
     roll_back_frames,
 )
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.wal import (
-    CHECKPOINT_LOCK,
-    LOST_PAGE,
-    NO_LIMIT,
-    MainFileOpener,
-    VirtualWal,
-    WalIndex,
-    open_real_file,
-    require_no_leftover_journals,
-)
+from dqlite_py.vfs.wal import LOST_PAGE, NO_LIMIT, VirtualWal
+from dqlite_py.vfs.wal_index import CHECKPOINT_LOCK, WalIndex
 
 __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 

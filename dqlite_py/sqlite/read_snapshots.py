@@ -33,7 +33,8 @@ from dqlite_py.sqlite.positions import WalPin, WalPosition
 from dqlite_py.sqlite.readers import PROGRESS_CHECK_STEPS, is_read_cancelled, run_in_read_transaction
 from dqlite_py.vfs.checksums import DamagedPageError
 from dqlite_py.vfs.file_header import as_rollback_journal_header
-from dqlite_py.vfs.wal import VirtualWal, VirtualWalVFS
+from dqlite_py.vfs.files import VirtualWalVFS
+from dqlite_py.vfs.wal import VirtualWal
 
 T = TypeVar("T")
 _SECTOR_BYTES: Final = 512

@@ -8,7 +8,8 @@ from typing import Final, TypeAlias
 from dqlite_py.errors import DiskFull, RequestTooLarge
 from dqlite_py.vfs.file_header import empty_database_image, page_count_from_header
 from dqlite_py.vfs.frames import FrameBatch, inject_frames
-from dqlite_py.vfs.wal import VirtualWal, WalIndex
+from dqlite_py.vfs.wal import VirtualWal
+from dqlite_py.vfs.wal_index import WalIndex
 
 ReplacementSource: TypeAlias = Callable[[int], Iterable[bytes]]
 """A function that yields a database file in chunks of the given size.

@@ -17,7 +17,8 @@ from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.scratch_vfs import NoLockVFSFile
 from dqlite_py.system.time_slices import wait_if_slice_expired
 from dqlite_py.vfs.checksums import PageChecksums
-from dqlite_py.vfs.wal import MainFileOpener, VirtualWal, VirtualWalVFS
+from dqlite_py.vfs.files import MainFileOpener, VirtualWalVFS
+from dqlite_py.vfs.wal import VirtualWal
 
 MAX_TEMPORARY_BYTES: Final = 4 << 30  # of all temporary files of one database
 _SPACE_CHECK_INTERVAL_BYTES: Final = 1 << 20  # growth between two checks of the free space

@@ -15,16 +15,8 @@ import lz4.block
 
 from dqlite_py.errors import DiskFull, InvariantBroken
 from dqlite_py.vfs.checksums import page_checksum
-from dqlite_py.vfs.wal import (
-    CHECKPOINT_LOCK,
-    FIRST_READ_LOCK,
-    LOST_PAGE,
-    NO_LIMIT,
-    READ_LOCK_COUNT,
-    WRITE_LOCK,
-    VirtualWal,
-    WalIndex,
-)
+from dqlite_py.vfs.wal import LOST_PAGE, NO_LIMIT, VirtualWal
+from dqlite_py.vfs.wal_index import CHECKPOINT_LOCK, FIRST_READ_LOCK, READ_LOCK_COUNT, WRITE_LOCK, WalIndex
 
 # Encoding IDs: full page images compressed together, or each page as a delta to its previous image.
 FULL_IMAGES_LZ4: Final = 1

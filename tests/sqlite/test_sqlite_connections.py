@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
-from dqlite_py.vfs.wal import BASE_VFS
+from dqlite_py.vfs.files import BASE_VFS
 from tests.kit.simulation.replicated import create, execute
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
-from dqlite_py.vfs.wal import _CHANGE
+from dqlite_py.vfs.wal_index import _CHANGE
 from tests.kit.simulation.replicated import (
     Job,
     assert_equal,

@@ -23,7 +23,7 @@ from dqlite_py.user_sql.authorizer import hide_server_tables, rewrite_for_replic
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.direct_query import run_direct_query
 from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
-from dqlite_py.vfs import wal
+from dqlite_py.vfs import files as vfs_files
 from tests.kit.simulation.replicated import create, execute, image
 from tests.user_sql.attempts import attempt
 
@@ -324,7 +324,7 @@ def test_a_statement_that_exceeds_the_members_resources_is_stopped(
     database: Database, monkeypatch: pytest.MonkeyPatch, sql: str, name: str, why: str
 ) -> None:
     monkeypatch.setattr(STATEMENT_SUPERVISOR, "budget_bytes", 30 << 20)
-    monkeypatch.setattr(wal, "MAX_TEMPORARY_FILE_BYTES", 30 << 20)
+    monkeypatch.setattr(vfs_files, "MAX_TEMPORARY_FILE_BYTES", 30 << 20)
     assert len(attempt(database, sql.format(MANY_ROWS.format(1000)))[0].rows) == 1
     with pytest.raises(StatementError, match=why) as refused:
         attempt(database, sql.format(MANY_ROWS.format(10_000_000)))

@@ -6,14 +6,8 @@ import struct
 
 import pytest
 
-from dqlite_py.vfs.wal import (
-    FIRST_REGION_FRAMES,
-    FRAME_HEADER_BYTES,
-    INDEX_REGION_FRAMES,
-    WAL_HEADER_BYTES,
-    VirtualWal,
-    _locate,
-)
+from dqlite_py.vfs.wal import FRAME_HEADER_BYTES, WAL_HEADER_BYTES, VirtualWal
+from dqlite_py.vfs.wal_index import FIRST_REGION_FRAMES, INDEX_REGION_FRAMES, _locate
 
 PAGE_SIZE = 512
 SECOND_END = FIRST_REGION_FRAMES + INDEX_REGION_FRAMES

@@ -12,7 +12,8 @@ import pytest
 
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.frames import inject_frames
-from dqlite_py.vfs.wal import FIRST_REGION_FRAMES, FRAME_HEADER_BYTES, WRITE_LOCK
+from dqlite_py.vfs.wal import FRAME_HEADER_BYTES
+from dqlite_py.vfs.wal_index import FIRST_REGION_FRAMES, WRITE_LOCK
 from tests.kit.simulation.replicated import assert_equal, create, execute, replicate, round_tripped, statement
 from tests.kit.simulation.slow_reader import SlowReader
 

@@ -16,7 +16,7 @@ from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.system.disk import OsDisk, OsFile
-from dqlite_py.vfs import wal
+from dqlite_py.vfs import files as vfs_files
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow
 from tests.kit.simulation.disk import SimulatedDisk, no_space
@@ -232,7 +232,7 @@ def test_a_checkpoint_syncs_in_small_steps(tmp_path: Path, monkeypatch: pytest.M
             super().xSync(flags)
 
     def opened(name: Any, flags: list[int]) -> apsw.VFSFile:
-        return MainFile(wal.BASE_VFS, name, flags)
+        return MainFile(vfs_files.BASE_VFS, name, flags)
 
     one = create(tmp_path, "one", open_main_file=opened)
     for job in (MAKE, FILL):

@@ -12,22 +12,12 @@ import pytest
 
 from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken
 from dqlite_py.sqlite.database import Database, open_unconfigured
-from dqlite_py.vfs import frames, wal
+from dqlite_py.vfs import files, frames, wal_index
 from dqlite_py.vfs.checksums import PageChecksums
+from dqlite_py.vfs.files import BASE_VFS, TRUNCATE_STEP_BYTES, BoundedTemporaryFile, VirtualWalVFS, open_real_file
 from dqlite_py.vfs.frames import FrameBatch, roll_back_frames
-from dqlite_py.vfs.wal import (
-    BASE_VFS,
-    FIRST_READ_LOCK,
-    FRAME_HEADER_BYTES,
-    TRUNCATE_STEP_BYTES,
-    WAL_HEADER_BYTES,
-    WRITE_LOCK,
-    BoundedTemporaryFile,
-    VirtualWal,
-    VirtualWalVFS,
-    WalIndex,
-    open_real_file,
-)
+from dqlite_py.vfs.wal import FRAME_HEADER_BYTES, WAL_HEADER_BYTES, VirtualWal
+from dqlite_py.vfs.wal_index import FIRST_READ_LOCK, WRITE_LOCK, WalIndex
 from tests.kit.simulation.replicated import create, execute, statement
 
 PAGE_SIZE = 512
@@ -116,7 +106,7 @@ def test_other_files_are_sqlites_own_and_a_wal_is_never_deleted(tmp_path: Path) 
 
 def test_writes_and_syncs_release_the_gil(tmp_path: Path) -> None:
     """apsw's own sync holds the GIL, which blocks the whole server, while it waits for the disk."""
-    assert not wal._SyncCall._flags_ & ctypes._FUNCFLAG_PYTHONAPI  # type: ignore[attr-defined]
+    assert not files._SyncCall._flags_ & ctypes._FUNCFLAG_PYTHONAPI  # type: ignore[attr-defined]
     path = str(tmp_path / "one.sqlite")
     flags = apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
     file = open_real_file(path, [flags, 0])
@@ -142,7 +132,7 @@ def test_a_large_temporary_file_is_truncated_in_steps() -> None:
 def test_a_checkpoint_distinguishes_a_full_disk_from_a_failed_one(
     database: Database, monkeypatch: pytest.MonkeyPatch, call: str, result: int, error: type[DiskFailed]
 ) -> None:
-    monkeypatch.setattr(wal, call, lambda _address: lambda *_: result)
+    monkeypatch.setattr(files, call, lambda _address: lambda *_: result)
     database.set_committed(execute(database, statement("CREATE TABLE t(a)")).position)
     with pytest.raises(DiskFailed) as raised:
         database.checkpoint()
@@ -150,10 +140,10 @@ def test_a_checkpoint_distinguishes_a_full_disk_from_a_failed_one(
 
 
 def test_the_heap_limit_is_lifted_to_map_the_wal_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    map_call, limits = wal._MapCall, list[int]()
+    map_call, limits = wal_index._MapCall, list[int]()
     monkeypatch.setattr(apsw, "hard_heap_limit", limits.append)
     monkeypatch.setattr(
-        wal, "_MapCall", lambda address: lambda *args: map_call(address)(*args) if limits else apsw.SQLITE_NOMEM
+        wal_index, "_MapCall", lambda address: lambda *args: map_call(address)(*args) if limits else apsw.SQLITE_NOMEM
     )
     create(tmp_path, "one").close()
     assert limits == [0]

@@ -15,7 +15,8 @@ from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit, capture_commit, inject_frames, roll_back_frames
-from dqlite_py.vfs.wal import FIRST_READ_LOCK, FRAME_HEADER_BYTES, WAL_HEADER_BYTES, WRITE_LOCK, VirtualWal
+from dqlite_py.vfs.wal import FRAME_HEADER_BYTES, WAL_HEADER_BYTES, VirtualWal
+from dqlite_py.vfs.wal_index import FIRST_READ_LOCK, WRITE_LOCK
 from tests.kit.simulation.replicated import PAGE_SIZES, create, execute, image, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")

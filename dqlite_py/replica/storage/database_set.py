@@ -41,8 +41,8 @@ from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
 from dqlite_py.sqlite.statement_errors import request_error
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
+from dqlite_py.vfs.files import require_no_leftover_journals
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.wal import require_no_leftover_journals
 
 T = TypeVar("T")
 

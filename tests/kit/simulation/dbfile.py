@@ -9,7 +9,7 @@ from typing import Any
 import apsw
 
 from dqlite_py.seams import Disk, DiskFile
-from dqlite_py.vfs.wal import BASE_VFS
+from dqlite_py.vfs.files import BASE_VFS
 
 
 class DiskBackedFile(apsw.VFSFile):
