@@ -38,8 +38,9 @@ from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.tokens import SimpleTokens, TokenProvider
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
-from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
+from dqlite_py.cluster.admission import JoinService, PeerProbeService
 from dqlite_py.cluster.first_start import has_mutual_peer_tls
+from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import compactor

@@ -43,7 +43,7 @@ LOG_CACHE_BYTES: Final = 256 << 10
 MAX_MESSAGE_BYTES: Final = 256 << 10
 MAX_MESSAGES_IN_FLIGHT: Final = 8
 PREALLOCATION_STEP_BYTES: Final = 64 << 10  # zeroed at a time in the next log segment
-PING_PEER_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.admission``
+PING_PEER_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.promotion``
 THREAD_JOIN_TIMEOUT_S: Final = 2.0
 
 

@@ -11,8 +11,9 @@ from typing import cast
 
 import pytest
 
-from dqlite_py.cluster.admission import JoinService, LearnerPromoter
+from dqlite_py.cluster.admission import JoinService
 from dqlite_py.cluster.join_protocol import JoinRequest, JoinResponse
+from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting, LeaderChanged, UnhealthyCluster

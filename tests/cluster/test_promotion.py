@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from dqlite_py.cluster.admission import MIN_STABLE_S, LearnerPromoter
+from dqlite_py.cluster.promotion import MIN_STABLE_S, LearnerPromoter
 from dqlite_py.errors import LearnerNotReady, NotLeader
 from dqlite_py.replica.contract import Member
 from tests.cluster.member_list_replica import MemberListReplica

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.admission import LearnerPromoter, has_ever_served_clients
+from dqlite_py.cluster.promotion import LearnerPromoter, has_ever_served_clients
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.replica.contract import Member
 from tests.kit.simulation.cluster import SimCluster, SimReplica

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dqlite_py.cluster.admission import LearnerPromoter
+from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.watch.hub import WatchHub
 

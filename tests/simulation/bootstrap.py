@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.cluster import initial_state as origins
-from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
+from dqlite_py.cluster.admission import JoinService, PeerProbeService
 from dqlite_py.cluster.bootstrap import BootstrapCandidate, BootstrapCredential, BootstrapRoster, ClusterBootstrap
 from dqlite_py.cluster.first_start import (
     REMOTE_DIAL_WAIT_S,
@@ -40,6 +40,7 @@ from dqlite_py.cluster.first_start import (
     rejoin_roster,
 )
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, store_initial_state
+from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
 from dqlite_py.errors import DqliteError, StartRefused

@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.cluster.admission import PING_PEER_CALL, LearnerPromoter
+from dqlite_py.cluster.promotion import PING_PEER_CALL, LearnerPromoter
 from dqlite_py.errors import DqliteError
 from dqlite_py.raft import ConfChangeKind, EntryKind, Message, RawNode, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
