@@ -11,7 +11,7 @@ from dqlite_py.sql import idempotency
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import analyze
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.authorizer import schema_hash
+from dqlite_py.user_sql.authorizer import special_schema_hash
 from dqlite_py.user_sql.statements import StatementRunner
 
 # An upper bound for what one transaction adds to the idempotency records.
@@ -121,7 +121,7 @@ class SqlWriteIntent:
         self._request_may_add &= writes
 
     def _read_schema(self, session: SqlConnection) -> None:
-        token = schema_hash(session)
+        token = special_schema_hash(session)
         if token != self._schema:
             ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER.format(schema_source(session)))
             ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)

@@ -38,7 +38,7 @@ from dqlite_py.sqlite.statement_errors import (
     abandoned_statement_error,
 )
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.authorizer import schema_hash, writing_server_tables
+from dqlite_py.user_sql.authorizer import special_schema_hash, writing_server_tables
 from dqlite_py.user_sql.programs import NeedsCallbacks
 from dqlite_py.user_sql.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
 from dqlite_py.user_sql.statements import StatementRunner
@@ -146,7 +146,7 @@ class SqlMachine:
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         with writing_server_tables(session, refresh=True):
             self._update_server_tables(session, newest)
-        self._stamped_schema = schema_hash(session)
+        self._stamped_schema = special_schema_hash(session)
 
     def _update_server_tables(self, session: SqlConnection, newest: bytes) -> None:
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
@@ -167,10 +167,10 @@ class SqlMachine:
         The content of a new SQL index may depend on the SQLite version. The record lets a later
         leader with a different version know that it must rebuild the index.
         """
-        if schema_hash(session) != self._stamped_schema:
+        if special_schema_hash(session) != self._stamped_schema:
             with writing_server_tables(session):
                 write_version_stamp(session)
-            self._stamped_schema = schema_hash(session)
+            self._stamped_schema = special_schema_hash(session)
 
     def execute(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         """Run the statements of a request and return the outcome.

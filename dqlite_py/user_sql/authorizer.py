@@ -228,16 +228,17 @@ class Authorizer:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._hasher = SchemaHasher(connection)
-        self.schema_hash = self._hasher.current_hash  # call this only while ``enabled`` is false
+        self.hasher = SchemaHasher(connection)
+        self.schema_hash = self.hasher.current_hash  # call this only while ``enabled`` is false
         # By statement text, most recently used last.
         self._access_cache: dict[str, TableAccess] = {}
         self.table_access = TableAccess()  # of the running or the last statement
-        self._schema = SchemaCache(self.schema_hash)
+        self._schema = SchemaCache(self.hasher)
         self._parameters: Any = ()
         self._writes = self._calls = 0  # write operations and function calls seen while compiling the statement
         self.reserved_names = ReservedNames()  # of the schema at the last refresh
         self._refreshed_token: int | None = None  # of that schema
+        self._special_hash: int | None = None  # of its objects other than ordinary tables
         self._log: ChangeLog | None = None
         self.state = ConnectionStateEmulator(connection)
         self.extensions = ExtensionGuard(connection)
@@ -371,11 +372,13 @@ class Authorizer:
             token = self._schema.refresh(connection)
             if token != self._refreshed_token:
                 self._refreshed_token = None  # an error below must not leave half of the facts outdated
-                self.limits.refresh_schema(token)
-                self.reserved_names = ReservedNames(connection)
-                self.may_trust_schema = may_trust_schema(connection)
+                special_hash, previous, self._special_hash = self.hasher.special_hash, self._special_hash, None
+                self.limits.refresh_schema(special_hash)
+                if special_hash != previous:
+                    self.reserved_names = ReservedNames(connection)
+                    self.may_trust_schema = may_trust_schema(connection)
                 self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
-                self._refreshed_token = token
+                self._refreshed_token, self._special_hash = token, special_hash
         finally:
             self.enabled = was_enabled
 
@@ -497,7 +500,7 @@ class Authorizer:
         Returns SQLITE_OK, SQLITE_IGNORE or SQLITE_DENY. See sqlite3_set_authorizer for the arguments.
         """
         if not self.enabled:
-            self._hasher.compilations += 1
+            self.hasher.compilations += 1
             return apsw.SQLITE_OK
         self.call_count += 1
         if operation == apsw.SQLITE_ANALYZE:
@@ -611,6 +614,14 @@ def schema_hash(connection: object) -> int:
     """Return a hash of the schema that ``connection`` sees, for use as a cache key."""
     assert isinstance(connection, apsw.Connection)
     return Authorizer.for_connection(connection).schema_hash()
+
+
+def special_schema_hash(connection: object) -> int:
+    """Like ``schema_hash``, but without the ordinary tables; see ``SchemaHasher``."""
+    assert isinstance(connection, apsw.Connection)
+    hasher = Authorizer.for_connection(connection).hasher
+    hasher.current_hash()
+    return hasher.special_hash
 
 
 def writing_server_tables(connection: object, *, refresh: bool = False) -> AbstractContextManager[None]:

@@ -12,18 +12,18 @@ from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext.lexer import tokenize
 from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer
+from dqlite_py.user_sql.schema_identity import LONG_DEFINITION_BYTES
 
 MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 _MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20  # per connection
 # Measuring the cached programs is slow, so it is done only when they may have grown by this much.
 _MAX_UNMEASURED_BYTES: Final = 512 << 10
 _COMPILATION_BYTES: Final = 8 << 10  # the assumed minimum, because other threads also free memory
-# A literal in a shorter text is small enough for every column of a row.
-_LONG_TEXT_BYTES: Final = 8 << 10
 # The objects of a schema that can have long literals or deep nesting.
 _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
-    CAST(sql AS BLOB) FROM {{}} WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
-    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'"""  # noqa: S608
+    CAST(sql AS BLOB) FROM {{}} WHERE octet_length(sql) > {LONG_DEFINITION_BYTES}
+    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE 'create virtual%'
+    OR sql LIKE '%as%(%' AND lower(sql) GLOB '*as[^a-z0-9_]*'"""  # noqa: S608
 
 
 class ConnectionLimits:
@@ -31,8 +31,8 @@ class ConnectionLimits:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._schema_token: int | None = None  # of the schema that the next four fields describe
         self._schema_text_bytes = 0
+        self._schema_token: int | None = None  # of the schema that the next three fields describe
         self.too_deep_objects: frozenset[str] = frozenset()  # tables and views; see ``nesting``
         self.literal_bytes: dict[str, int] = {}  # the longest literal of each object with a long definition
         self._literal_bytes_by_text_hash: dict[int, int] = {}
@@ -40,18 +40,18 @@ class ConnectionLimits:
         self._unmeasured_bytes = 0
 
     def refresh_schema(self, token: int) -> None:
-        """Analyze the schema again if it has changed. ``token`` is a hash of the current schema."""
+        """Measure the schema, and analyze it again if ``token`` has changed, which may omit ordinary tables."""
+        self._schema_text_bytes = schema_text_bytes(self._connection)
         if token == self._schema_token:
             return
         self._schema_token = None  # an error below must not leave a half-built cache valid
         objects = list(self._schema_objects())
         self.too_deep_objects = self._depth.find_too_deep(objects)
-        long = [(name.lower(), sql) for _, name, _, sql in objects if len(sql) > _LONG_TEXT_BYTES]
+        long = [(name.lower(), sql) for _, name, _, sql in objects if len(sql) > LONG_DEFINITION_BYTES]
         known = self._literal_bytes_by_text_hash
         sizes = {hash(sql): known.get(hash(sql)) or _longest_token_bytes(sql) for _, sql in long}
         self._literal_bytes_by_text_hash = sizes
         self.literal_bytes = dict(sorted((name, sizes[hash(sql)]) for name, sql in long))
-        self._schema_text_bytes = schema_text_bytes(self._connection)
         self._schema_token = token
 
     def _schema_objects(self) -> Iterator[tuple[str, str, str, str]]:

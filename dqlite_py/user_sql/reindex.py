@@ -18,7 +18,7 @@ as lower() or NOCASE. That index is correct for that client, and is kept. No tab
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
@@ -37,6 +37,7 @@ from dqlite_py.user_sql.programs import (
     ProgramReader,
     list_instructions,
 )
+from dqlite_py.user_sql.schema_identity import SchemaHasher
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
@@ -318,12 +319,9 @@ def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -
 class SchemaCache:
     """Facts about a connection's schema, cached until the schema changes."""
 
-    def __init__(self, schema_token: Callable[[], int]) -> None:
-        """Create an empty cache, which is rebuilt whenever the schema changes.
-
-        ``schema_token`` returns a hash of the connection's current schema.
-        """
-        self._schema_token = schema_token
+    def __init__(self, hasher: SchemaHasher) -> None:
+        self._hasher = hasher
+        self._special_hash: int | None = None
         self.token: int | None = None  # of the schema at the last refresh
         self._programs: ProgramReader | None = None
         self._unverified_root_pages: frozenset[int] = frozenset()
@@ -333,20 +331,24 @@ class SchemaCache:
 
     def refresh(self, session: Connection) -> int:
         """Update the cache to the schema that the connection ``session`` sees; return its hash."""
-        token = self._schema_token()
+        token = self._hasher.current_hash()
         if token != self.token:
             self.token = self._programs = None  # an error below must not leave a half-built cache valid
-            source = schema_source(session)
-            self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
-            self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
-            self.mentions_fail = bool(session.execute(_MENTIONS_FAIL.format(source)).fetchall())
-            self._unverified_root_pages = frozenset(
-                ()
-                if has_current_version_stamp(session)
-                else (one.root_page for one in version_dependent_indexes(session))
-            )
+            if self._hasher.special_hash != self._special_hash:
+                self._examine_special_objects(session)
             self.token = token
         return token
+
+    def _examine_special_objects(self, session: Connection) -> None:
+        self._special_hash = None
+        source = schema_source(session)
+        self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
+        self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
+        self.mentions_fail = bool(session.execute(_MENTIONS_FAIL.format(source)).fetchall())
+        self._unverified_root_pages = frozenset(
+            () if has_current_version_stamp(session) else (one.root_page for one in version_dependent_indexes(session))
+        )
+        self._special_hash = self._hasher.special_hash
 
     def programs(self, session: Connection) -> ProgramReader:
         """Return the reader of compiled programs for the schema. Call ``refresh`` first."""

@@ -12,8 +12,8 @@ MUTANTS: Final = (
     Mutant(
         name="schema-version-is-the-cache-key",
         within="SchemaHasher.current_hash",
-        old="hash(tuple(self._connection.execute(_DEFINITIONS)))",
-        new='self._connection.pragma("schema_version")',
+        old="self._hash_definitions()",
+        new='self._hash_definitions() and self._connection.pragma("schema_version")',
         slip="SQLite already numbers its schemas",
         breaks="a schema version recurs after a rollback",
         chosen_from="design",

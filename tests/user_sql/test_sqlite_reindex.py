@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 import apsw
@@ -11,7 +10,7 @@ import pytest
 
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.user_sql import reindex
-from dqlite_py.user_sql.authorizer import schema_hash
+from dqlite_py.user_sql.authorizer import Authorizer
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 from tests.sql.restore.files import WITH_OWN_BUILT_INS, seen_with_own_built_ins, write_with_own_built_ins
 
@@ -155,7 +154,7 @@ def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> No
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute("CREATE INDEX i ON t(r || '')")
-    schema = reindex.SchemaCache(partial(schema_hash, session))
+    schema = reindex.SchemaCache(Authorizer.for_connection(session).hasher)
     uses, spares = "SELECT id FROM t WHERE r || '' = ?", "SELECT id FROM t WHERE r = ?"
     schema.refresh(session)
     assert schema.uses_other_version_index(session, uses, ("0.3",))
