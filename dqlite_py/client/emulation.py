@@ -41,6 +41,7 @@ class Sqlite3Emulation:
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.commits_on_release = True
+        self.ddl_begins_transaction = False  # under IMMEDIATE; it always does under SERIALIZABLE
         self.is_iterating = False  # execute_many is waiting for its iterator, which may use the connection
         level = session.settings.isolation_level
         self.set_mode(level, autocommit=session.settings.autocommit or level is None)
@@ -84,7 +85,7 @@ class Sqlite3Emulation:
         elif (pragma := analysis.pragma) and (pragma.is_deferral or self.session.session_state.stores(pragma)):
             begins = False
         elif level == "IMMEDIATE":
-            begins = analysis.is_query
+            begins = analysis.is_query or self.ddl_begins_transaction
         else:
             begins = level == "SERIALIZABLE" and not analysis.is_query
         return AutoBegin.ALWAYS if begins else None

@@ -115,6 +115,17 @@ def test_a_schema_is_undone_with_its_block(shop: Any, monkeypatch: pytest.Monkey
     assert shop.introspection.table_names() == ["item"]
 
 
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
+def test_a_rollback_without_autocommit_undoes_a_first_schema_change(shop, monkeypatch, mode):
+    shop.close()
+    monkeypatch.setitem(shop.settings_dict, "OPTIONS", {"transaction_mode": mode})
+    shop.set_autocommit(False)
+    with shop.cursor() as cursor:
+        cursor.execute("DROP TABLE item")
+    shop.rollback()
+    assert shop.introspection.table_names() == ["item"]
+
+
 def test_read_only_blocks_keep_their_snapshot_and_do_not_block_writers(shop: Any) -> None:
     with transaction.atomic():
         assert names(shop) == []
