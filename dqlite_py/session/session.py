@@ -140,6 +140,11 @@ class Session:
         return self.state is _WRITING or self.state is _READING
 
     @property
+    def has_read_snapshot(self) -> bool:
+        """Whether the open transaction has run a query, and has not taken the write lock."""
+        return isinstance(self._transaction, DeferredTransaction) and self._transaction.has_read
+
+    @property
     def unsent_savepoints(self) -> Sequence[str]:
         """The names of the savepoints that only this session stores, because its transaction has not written yet."""
         return self._savepoints if self.state is _READING else ()

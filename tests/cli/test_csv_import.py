@@ -39,7 +39,6 @@ def test_a_mark_is_decimal_if_the_file_shows_it(tmp_path, content, values):
     ("content", "cell"),
     [
         ("a;b\nx;7\ny;3.125\n", "3.125"),
-        ("a;b\nx;7\ny;3,125\n", "3,125"),
         ("a;b\nx;0.5\ny;3,125\n", "3,125"),
         ("a;b\nx;9,5\ny;-3.125\n", "-3.125"),
         ("a\tb\n0,5\t7\ny\t3.125\n", "3.125"),
@@ -92,3 +91,20 @@ def test_a_doubtful_quote_or_encoding_is_refused_with_its_line(tmp_path, content
 def test_quotes_and_line_ends_in_cells_are_kept(tmp_path):
     content = 'a\tb\r\n1\tA 7" disc\r\n2\t"two\r\n""lines"""\r\n'
     assert second_column(tmp_path, content) == ("TEXT", ['A 7" disc', 'two\r\n"lines"'])
+
+
+@pytest.mark.parametrize("content", ["a;b\nx;3,125\ny;7\n", "a;b\nx;3,125\ny;2,500\n", "a;b\nx;3.125\ny;2.500\n"])
+def test_a_fractional_column_settles_a_mark_that_no_other_cell_contradicts(tmp_path, content):
+    assert second_column(tmp_path, content)[0] == "TEXT"
+    assert second_column(tmp_path, content, "DECIMAL(9,3)")[1][0] == "3.125"
+    (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {"a": "TEXT", "b": "REAL"}).notes
+    assert "line 2" in note
+    with pytest.raises(click.ClickException, match="line 2"):
+        second_column(tmp_path, content, "INTEGER")
+
+
+def test_a_quoted_cell_with_tabs_and_lines_is_kept_unless_they_form_rows(tmp_path):
+    code = "if ready:\n\tstart()\nstop()"
+    assert second_column(tmp_path, f'a\tb\n1\t"{code}"\n') == ("TEXT", [code])
+    (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {}).notes
+    assert "line 2" in note

@@ -298,6 +298,17 @@ def test_an_interrupted_file_changes_nothing(shell, tmp_path, monkeypatch):
     assert state(shell.connection) == before
 
 
+@pytest.mark.parametrize(
+    ("script", "exit_code"),
+    [("BEGIN;\nSELECT * FROM team;\n", 0), ("BEGIN;\nDELETE FROM team;\n.quit\n", 0), ("BEGIN;\n", 1)],
+)
+def test_a_script_may_leave_a_transaction_open_if_it_only_reads_or_quits(shell, shared_cluster, script, exit_code):
+    before = state(shell.connection)
+    command = [sys.executable, "-m", "dqlite_py", "sql", shell.database, "--endpoints", shared_cluster.endpoints[0]]
+    ended = subprocess.run(command, input=script, capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.returncode, state(shell.connection)) == (exit_code, before)
+
+
 def test_a_truncated_dump_on_standard_input_fails_and_loads_nothing(shell, shared_cluster):
     dump = "".join(f"{line}\n" for line in shell.connection.iterdump())
     copy = f"{shell.database}copy"

@@ -93,16 +93,18 @@ def command(
         if at_terminal:
             shell.create_pending_database()
         run_script(shell, enumerate(before, 1))
+        may_be_truncated = False
         if at_terminal:
             run_interactive(shell)
         elif commands:
             run_script(shell, enumerate(commands, 1))
         else:
-            run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
+            may_be_truncated = run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
         if shell.database and shell.connection.in_transaction:
             message = "the last transaction was rolled back, because the input ended without COMMIT"
-            if not (at_terminal or commands):  # a truncated dump must not look like a success
+            # A truncated dump must not look like a success.
+            if may_be_truncated and not shell.connection.session.has_read_snapshot:
                 raise click.ClickException(message)
             click.echo(f"dqlite-py: {message}", err=True)
     except ScriptAborted as error:
@@ -141,8 +143,8 @@ def _explain(message: str, target: ServerTarget) -> click.ClickException:
     return explain_driver_error(message.replace(LOGIN_HINT, ": pass --user NAME:PASSWORD"), target)
 
 
-def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> None:
-    """Run a script's statements and dot commands, until its end or ``.quit``.
+def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> bool:
+    """Run a script's statements and dot commands. Return True at its end, and False at ``.quit``.
 
     The first error raises ScriptAborted with the line number.
     """
@@ -150,13 +152,14 @@ def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -
         try:
             shell.run_input(text, run_dot_command)
         except ShellQuit:
-            return
+            return False
         except (BrokenPipeError, ScriptAborted):  # not the fault of any line
             raise
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
             remedy = f". To run this file, use `.read {text}`" if is_file else ""
             raise ScriptAborted(f"{format_error_location(number, text)}: {_reason(error)}{remedy}") from None
+    return True
 
 
 def run_interactive(shell: SqlShell) -> None:

@@ -35,6 +35,7 @@ NUMERIC_TYPE_PATTERN: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNOR
 # The declared types in which SQLite leaves text as it is. All others, even DATE, convert numbers.
 TEXT_AFFINITY_PATTERN: Final = re.compile(r"(?!.*INT)(?:.*(?:CHAR|CLOB|TEXT|BLOB)|\Z)", re.IGNORECASE)
 REAL_AFFINITY_PATTERN: Final = re.compile(r"(?!.*INT).*(?:REAL|FLOA|DOUB)", re.IGNORECASE)
+FRACTIONAL_TYPE_PATTERN: Final = re.compile(r"(?!.*INT).*(?:REAL|FLOA|DOUB|NUM|DEC)", re.IGNORECASE)
 # Text that a spreadsheet would run as a formula. Numbers and names such as @ann do not match.
 FORMULA_PATTERN: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
 NEEDS_FORMULA_ESCAPE: Final = re.compile(f"'*{FORMULA_PATTERN}")
@@ -113,7 +114,7 @@ def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
         declared = {name.lower(): kind for name, kind in columns.items()}
         for name, numbers in zip(sheet.column_names, _scan_columns(sheet), strict=True):
             if columns:
-                _require_exact_numbers(numbers, name, declared[name.lower()])
+                sheet.notes += _check_numbers(numbers, name, declared[name.lower()])
             elif numbers.ambiguous and Form.TEXT not in numbers.examples:
                 number, text = numbers.ambiguous
                 sheet.notes.append(f"{name!r} stays text, because {text} in line {number} is ambiguous")
@@ -173,6 +174,12 @@ def _lines(
 
 
 def _may_hide_rows(cells: Sequence[str], separator: str) -> bool:
+    """Return whether the lines of a row would be rows of equal width if its quotes were text."""
+    lines = re.split(r"\r\n?|\n", separator.join(cells))
+    return _spans_cells_and_lines(cells, separator) and len({line.count(separator) for line in lines if line}) == 1
+
+
+def _spans_cells_and_lines(cells: Sequence[str], separator: str) -> bool:
     return any(separator in cell and ("\n" in cell or "\r" in cell) for cell in cells)
 
 
@@ -207,10 +214,10 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
 
 
 def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
-    """Classify the cells of each column, and note short rows. Raises InvalidInput if a row is too long."""
+    """Classify the cells of each column, and note unusual rows. Raises InvalidInput if a row is too long."""
     width = len(sheet.column_names)
     columns = [ColumnNumbers() for _ in range(width)]
-    short_rows = first_short_line = 0
+    short_rows = first_short_line = first_spanning_line = 0
     for row_number, (number, cells) in enumerate(sheet.rows(), 1):
         if any(cells[width:]):
             why = f"row {row_number} has {len(cells)} cells, but there are {width} columns"
@@ -219,8 +226,12 @@ def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
             raise InvalidInput(number, why)
         if len(cells) < width:
             short_rows, first_short_line = short_rows + 1, first_short_line or number
+        if sheet.separator in OFTEN_UNQUOTED and _spans_cells_and_lines(cells, sheet.separator):
+            first_spanning_line = first_spanning_line or number
         for column, cell in zip(columns, cells, strict=False):
             column.add(number, cell)
+    if first_spanning_line:
+        sheet.notes.append(f"a quoted cell in line {first_spanning_line} contains separators and line breaks")
     if short_rows:
         sheet.notes.append(
             f"{short_rows} of them had fewer cells than the table has columns, first in line {first_short_line}"
@@ -229,11 +240,11 @@ def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
     return columns
 
 
-def _require_exact_numbers(numbers: ColumnNumbers, name: str, declared_type: str) -> None:
-    """Raise InvalidInput if an existing column might store another number than the file means."""
+def _check_numbers(numbers: ColumnNumbers, name: str, declared_type: str) -> list[str]:
+    """Return notes on how an existing column reads its cells. Raises InvalidInput if it probably misreads one."""
     if TEXT_AFFINITY_PATTERN.match(declared_type):
-        return
-    if numbers.ambiguous:
+        return []
+    if numbers.ambiguous and (numbers.suggests_thousands or not FRACTIONAL_TYPE_PATTERN.match(declared_type)):
         number, text = numbers.ambiguous
         raise InvalidInput(
             number,
@@ -242,3 +253,6 @@ def _require_exact_numbers(numbers: ColumnNumbers, name: str, declared_type: str
         )
     if (huge := numbers.examples.get(Form.HUGE_INTEGER)) and not REAL_AFFINITY_PATTERN.match(declared_type):
         raise InvalidInput(huge.line_number, f"{huge.text} would lose digits in the column {name!r}: use a TEXT column")
+    if cell := numbers.ambiguous:
+        return [f"{cell.text} in line {cell.line_number} of {name!r} was read with decimals, not with thousands"]
+    return []

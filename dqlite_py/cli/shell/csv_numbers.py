@@ -1,7 +1,7 @@
 """The numbers in a CSV file: which cells are numbers, and which could be read in two ways.
 
 2.500 is 2.5 in English and 2500 in German, and 2,500 is the reverse. Such a cell counts as a number
-only if the rest of the file shows that its mark is a decimal mark.
+only if the rest of the file, or the type of an existing column, shows that its mark is a decimal mark.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ class ColumnNumbers:
     def __init__(self) -> None:
         self.examples: dict[Form, Example] = {}
         self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
+        self.suggests_thousands = False  # other cells speak against a decimal mark in that cell
         self.merged: tuple[str, str] | None = None  # two cells that are the same number, such as 1.3 and 1.30
         self._loses_text_as_real = False
         self._cell_by_number: dict[float, str] = {}
@@ -122,6 +123,10 @@ def find_ambiguous_numbers(columns: Sequence[ColumnNumbers], separator: str) -> 
         if separator == ";" and (Form.POINT in forms or not has_decimal_commas):
             doubtful.add(Form.COMMA_OR_THOUSANDS)
         column.ambiguous = min((column.examples[form] for form in doubtful & forms), default=None)
+        if doubtful & forms & _DOUBTFUL_POINTS:
+            column.suggests_thousands = bool(in_file & continental or forms & {Form.INTEGER, *_COMMAS})
+        else:
+            column.suggests_thousands = Form.POINT in in_file
 
 
 def normalize_decimal_comma(cell: str, separator: str) -> str:

@@ -11,8 +11,8 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.progress import progress_bar
-from dqlite_py.cli.shell.csv_import import inspect_csv
-from dqlite_py.cli.shell.file_transaction import apply_atomically
+from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
+from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
 from dqlite_py.cli.shell.text_input import SQLITE_MAGIC
 from dqlite_py.client import Error
@@ -100,29 +100,43 @@ def restore_database(shell: SqlShell, path: str) -> None:
 def import_csv(shell: SqlShell, path: str, table: str) -> None:
     """Insert the rows of a CSV file into a table, and create the table if it does not exist.
 
-    See ``csv_import`` for the accepted formats. The import is atomic, and runs inside the open
-    transaction if there is one.
+    See ``csv_import`` for the accepted formats. The import runs inside the open transaction if there
+    is one, and is atomic within the limit of ``apply_file``.
     """
     known: dict[str, str] = {}
     if not shell.has_pending_database:
         known = dict(shell.connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,)))
     csv_file = inspect_csv(path, known)
-    connection, done, remarks = shell.connection, 0, csv_file.unusual_format_notes
-    columns = list(map(quote_identifier, csv_file.column_names))
+    columns = zip(map(quote_identifier, csv_file.column_names), csv_file.column_types, strict=True)
+    definitions = ", ".join(map(" ".join, columns))
+
+    def run(transaction: FileTransaction) -> int:
+        if not known:
+            transaction.begin()
+            shell.connection.execute(f"CREATE TABLE {quote_identifier(table)} ({definitions})")
+        return _insert_rows(shell, csv_file, table, transaction)
+
+    remarks = [f"{apply_file(shell.connection, path, run)} lines imported", *csv_file.unusual_format_notes]
+    if not known:
+        remarks.append(f"created the table with columns {definitions}")
+    click.echo(escape_controls("; ".join(remarks)), err=True)
+
+
+def _insert_rows(shell: SqlShell, csv_file: CsvFile, table: str, transaction: FileTransaction) -> int:
+    """Insert all rows of the file, and return their number."""
+    columns, done = list(map(quote_identifier, csv_file.column_names)), 0
     marks = ", ".join("?" * len(columns))
     insert = f"INSERT INTO {quote_identifier(table)} ({', '.join(columns)}) VALUES ({marks})"  # noqa: S608
-    with apply_atomically(connection, path) as transaction, _progress(shell, os.path.getsize(path), "imported") as bar:
-        transaction.begin()
-        if not known:
-            made = ", ".join(map(" ".join, zip(columns, csv_file.column_types, strict=True)))
-            connection.execute(f"CREATE TABLE {quote_identifier(table)} ({made})")
-            remarks.append(f"created the table with columns {made}")
+    with _progress(shell, os.path.getsize(csv_file.path), "imported") as bar:
         rows = csv_file.values(lambda position: bar.update(position - bar.pos))
         while batch := list(islice(rows, IMPORT_BATCH_ROWS)):
+            if done:
+                transaction.end_part(batch[0][0])
+            transaction.begin()
             try:
-                connection.executemany(insert, [values for _, values in batch])
+                shell.connection.executemany(insert, [values for _, values in batch])
             except Error:
                 transaction.failed_lines = f"lines {batch[0][0]} to {batch[-1][0]}"
                 raise
             done += len(batch)
-    click.echo(escape_controls("; ".join([f"{done} lines imported", *remarks])), err=True)
+    return done

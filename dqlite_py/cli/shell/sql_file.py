@@ -1,4 +1,4 @@
-"""``.read``: runs an SQL file of any size as one transaction, in one pass and in bounded memory.
+"""``.read``: runs an SQL file as one transaction, in bounded memory.
 
 The file's own transactions become savepoints. ``PRAGMA foreign_keys`` takes effect where it would if
 each of them committed separately, because servers can switch enforcement inside a transaction.
@@ -15,7 +15,7 @@ import click
 
 from dqlite_py import sqltext
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
-from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_atomically
+from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.splitter import SingleStatement, leading_statements, split_input
 from dqlite_py.cli.shell.state import SqlShell
 from dqlite_py.cli.shell.text_input import WINDOWS_1252, InvalidInput, detect_file_encoding, read_file_lines
@@ -29,7 +29,7 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
     """Run an SQL file, inside the open transaction if there is one. Rows of queries are discarded.
 
     Raises ClickException or an error of the driver if the file fails or is incomplete. It has then
-    changed nothing after its last ``PRAGMA change_log``, unless the error is OutcomeUnknown.
+    changed nothing, unless the message says otherwise; see ``apply_file`` and ``commit_and_run``.
     """
     encoding = detect_file_encoding(path)
     with open(path, "rb") as file:
@@ -39,14 +39,17 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
                 shell.dry_run_before_creating_database(beginning)
             except (Error, InvalidInput) as error:
                 raise click.ClickException(f"{path}: {error}") from None
+
+        def run(transaction: FileTransaction) -> None:
             file.seek(0)
-        with apply_atomically(shell.connection, path) as transaction:
             runner = _FileRunner(shell.connection, transaction)
             try:
                 runner.run(batch_writes(_statements(file, encoding)))
             except BaseException:
                 runner.restore_deferral()
                 raise
+
+        apply_file(shell.connection, path, run)
     if encoding == WINDOWS_1252:
         click.echo(escape_controls(f"{path} is not valid UTF-8, so it was read as Windows-1252"), err=True)
 
@@ -68,6 +71,7 @@ class _FileRunner:
         self._own_savepoint = f"{transaction.savepoint}_own"  # stands for the file's BEGIN
         self._savepoints: list[str] = []  # those of the file; empty outside its own transactions
         self._begin_line = 0
+        self._has_own_transactions = False
         self._was_deferring: bool | None = None  # defer_foreign_keys before the file first set it
         self._is_deferring = False  # the file has turned defer_foreign_keys on
         self._has_unchecked_writes = False  # writes whose foreign keys that pragma has deferred
@@ -78,6 +82,7 @@ class _FileRunner:
         for (number, item), (_, following) in pairwise(chain(work, [(0, "")])):
             if not self._savepoints:
                 self._begin_line = number
+                self._end_part_before(item)
             try:
                 self._run_item(item, is_last=following == "")
             except Error:
@@ -87,6 +92,12 @@ class _FileRunner:
             raise InvalidInput(
                 self._begin_line, "the transaction that begins here has no COMMIT, so the file may be truncated"
             )
+
+    def _end_part_before(self, item: str | WriteBatch) -> None:
+        """Allow a commit where SQLite would make one, but only in a file that controls its transactions."""
+        self._has_own_transactions |= isinstance(item, str) and sqltext.analyze(item).control is not None
+        if self._has_own_transactions and not self._is_deferring and self._transaction.end_part(self._begin_line):
+            self._has_unchecked_writes = self._must_keep_deferring = False
 
     def _run_item(self, item: str | WriteBatch, *, is_last: bool) -> None:
         if isinstance(item, WriteBatch):
