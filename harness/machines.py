@@ -43,7 +43,8 @@ class Machine:
     """One simulated machine: an address, a working directory, and at most one server."""
 
     def __init__(self, space: str, folder: Path) -> None:
-        self._inside = ["ip", "netns", "exec", space, "bash", "-c"]
+        self.space = space
+        self.shell = ["ip", "netns", "exec", space, "bash", "-c"]  # the prefix of each command
         self.folder = folder
         self._log = folder / "log"
         self._server: subprocess.Popen[bytes] | None = None
@@ -55,7 +56,7 @@ class Machine:
     def run(self, text: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Run shell commands on the machine, and wait for them to finish."""
         return subprocess.run(
-            [*self._inside, text],
+            [*self.shell, text],
             cwd=self.folder,
             env=self._environment,
             capture_output=True,
@@ -68,7 +69,7 @@ class Machine:
         """Start shell commands with pipes for their input and output. The caller ends them."""
         pipe = subprocess.PIPE
         return subprocess.Popen(
-            [*self._inside, text], cwd=self.folder, env=self._environment, stdin=pipe, stdout=pipe, text=True
+            [*self.shell, text], cwd=self.folder, env=self._environment, stdin=pipe, stdout=pipe, text=True
         )
 
     def serve(self, text: str) -> None:
@@ -76,7 +77,7 @@ class Machine:
         assert self._server is None or self._server.poll() is not None
         with self._log.open("wb") as log:
             self._server = subprocess.Popen(
-                [*self._inside, text],
+                [*self.shell, text],
                 cwd=self.folder,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,

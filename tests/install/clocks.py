@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from harness.preload import compile_library
+from harness.systemd.machine import UNITS, SystemdMachine
 from jepsen.nodes.clock import SOURCE, WallClock
-from tests.install.roots import UNITS, SystemdMachine
 
 LIBRARIES = (SOURCE, Path(__file__).with_name("go_clock.c"))
 

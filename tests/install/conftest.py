@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from harness.systemd.machine import SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.kit.requirements import requires
 
 

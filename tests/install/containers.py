@@ -9,8 +9,8 @@ import os
 import tarfile
 from pathlib import Path
 
-from tests.install.cgroups import own_v1_cgroups
-from tests.install.roots import UNITS, SystemdMachine
+from harness.systemd.cgroups import own_v1_cgroups
+from harness.systemd.machine import UNITS, SystemdMachine
 from tests.kit.requirements import Requirement, program
 
 BUSYBOX = Path("/bin/busybox")

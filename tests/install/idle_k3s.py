@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.install.k3s_servers import CONFIG, K3S_DATA
-from tests.install.roots import UNITS, SystemdMachine
+from harness.systemd.k3s import CONFIG, K3S_DATA
+from harness.systemd.machine import UNITS, SystemdMachine
 
 K3S = "--k3s --k3s-installer /dev/shm/installer"
 

@@ -9,6 +9,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from harness.processes import eventually
+from harness.systemd.k3s import CONFIG, invocation_id, wait_for_k3s
+from harness.systemd.machine import SystemdMachine
+from harness.systemd.networks import address_of
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_objects import (
     KINDS,
@@ -20,21 +23,8 @@ from tests.install.k3s_objects import (
 )
 from tests.install.k3s_page import PAGE, members, type_block
 from tests.install.k3s_pods import assert_containers_kept, assert_pods_start, deploy, wait_for_containers
-from tests.install.k3s_servers import (
-    CONFIG,
-    SETTINGS,
-    call,
-    copy_k3s,
-    install_agent,
-    invocation_id,
-    ready_nodes,
-    wait_for_k3s,
-    watch,
-    without_download,
-)
-from tests.install.networks import address_of
+from tests.install.k3s_servers import SETTINGS, call, copy_k3s, install_agent, ready_nodes, watch, without_download
 from tests.install.packages import copy_package, install_deb
-from tests.install.roots import SystemdMachine
 from tests.install.services import assert_cluster_recovered
 from tests.kubernetes.api_client import ApiError
 

@@ -12,13 +12,13 @@ from datetime import UTC, datetime
 from urllib.parse import urlsplit
 
 from harness.processes import eventually
+from harness.systemd.k3s import wait_for_k3s
+from harness.systemd.machine import SystemdMachine
+from harness.systemd.networks import address_of, connect, cut_power
 from tests.install.clocks import own_clock
 from tests.install.k3s_cluster import TIMEOUT_S, Cluster
 from tests.install.k3s_objects import wait_for_writes, writing
 from tests.install.k3s_page import HEALTH, find_leader
-from tests.install.k3s_servers import wait_for_k3s
-from tests.install.networks import address_of, connect, cut_power
-from tests.install.roots import SystemdMachine
 from tests.install.services import assert_cluster_recovered
 
 VIRTUAL_IP = "10.0.0.50"

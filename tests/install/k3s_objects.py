@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from harness.processes import eventually
+from harness.systemd.machine import SystemdMachine
 from tests.install.k3s_servers import call
-from tests.install.roots import SystemdMachine
 from tests.kubernetes.api_client import ApiError
 
 NAMESPACE = "/api/v1/namespaces/default"

@@ -6,9 +6,9 @@ import json
 import re
 from typing import Any
 
+from harness.systemd.machine import SystemdMachine
 from tests.docs.pages import DOCS, CodeBlock
 from tests.install.k3s_servers import without_download
-from tests.install.roots import SystemdMachine
 from tests.install.services import TOKEN
 
 PAGE = DOCS / "k3s.md"

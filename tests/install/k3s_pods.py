@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from harness.processes import eventually
+from harness.systemd.k3s import START_TIMEOUT_S
+from harness.systemd.machine import SystemdMachine
 from tests.install.containers import IMAGE
 from tests.install.k3s_objects import NAMESPACE
-from tests.install.k3s_servers import START_TIMEOUT_S, call
-from tests.install.roots import SystemdMachine
+from tests.install.k3s_servers import call
 from tests.kubernetes.api_client import ApiError
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"

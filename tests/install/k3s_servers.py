@@ -7,31 +7,31 @@ import re
 import resource
 import shlex
 import shutil
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 from harness.processes import eventually
-from harness.toolchains import go_program
+from harness.systemd.k3s import (
+    API,
+    CALL_TIMEOUT_S,
+    CURL,
+    INSTALLER,
+    K3S_DATA,
+    SETTINGS_WITHOUT_AGENT,
+    START_TIMEOUT_S,
+    k3s_source,
+    prepare_k3s,
+    wait_for_k3s,
+)
+from harness.systemd.machine import SystemdMachine
+from harness.systemd.networks import GATEWAY
 from tests.install.containers import CONTAINERS, SOCKET, install_containerd
-from tests.install.networks import GATEWAY
-from tests.install.roots import SYSTEMD_MACHINES, UNITS, SystemdMachine
-from tests.interop import INTEROP
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.kit import requirements
 from tests.kubernetes.api_client import JSON, MERGE, ApiError
 
-CONFIG = "/etc/rancher/k3s/config.yaml"
-K3S_DATA = "var/lib/rancher/k3s/server"
-# k3s's build tags.
-K3S_TAGS = "netcgo,osusergo,providerless,urfave_cli_no_docs,sqlite_omit_load_extension"
-# For the full k3s server, without the other programs in its binary.
-SERVER_TAGS = f"{K3S_TAGS},no_btrfs,no_stage"
-CALL_TIMEOUT_S = 30
-START_TIMEOUT_S = 300.0
-INSTALLER = "/var/tmp/k3s-install.sh"
 # The requirements of a test with whole nodes.
 K3S_NODES = (
     *SYSTEMD_MACHINES,
@@ -52,31 +52,8 @@ kubelet-arg:
   - oom-score-adj=1000
   - volume-plugin-dir=/run/volume-plugins
 """
-SETTINGS_WITHOUT_AGENT = """\
-disable-agent: true
-flannel-backend: none
-disable-cloud-controller: true
-disable: servicelb
-"""
 # This build bundles no manifests. These have the roles of k3s's own controllers, and the others need images.
 MANIFESTS = ("ccm.yaml", "rolebindings.yaml")
-CURL = (
-    f"curl --silent --show-error --cacert /{K3S_DATA}/tls/server-ca.crt "
-    f"--cert /{K3S_DATA}/tls/client-admin.crt --key /{K3S_DATA}/tls/client-admin.key"
-)
-API = "https://127.0.0.1:6443"
-
-
-def k3s_program(*, build: bool) -> Path:
-    """Return the k3s binary. Raises NotBuilt."""
-    return go_program("k3s_start", "./server", build=build, tags=SERVER_TAGS, beside=INTEROP)
-
-
-@cache
-def _source() -> Path:
-    """Return the source directory from which ``k3s_program`` is built."""
-    words = ["go", "mod", "download", "-json", "github.com/k3s-io/k3s"]
-    return Path(json.loads(subprocess.check_output(words, cwd=INTEROP / "k3s_start"))["Dir"])
 
 
 def without_download(command: str) -> str:
@@ -94,29 +71,13 @@ def copy_k3s(machine: SystemdMachine, program: Path, settings: str = "", *, regi
         (machine.path / "local/k3s").hardlink_to(program)  # the machines then share its pages
     else:
         shutil.copy(program, machine.path / "local/k3s")
-    shutil.copy(_source() / "install.sh", machine.path / INSTALLER[1:])
-    (machine.path / "local/kubectl").symlink_to("k3s")  # the installer makes none if /usr/bin has one
-    (machine.path / CONFIG[1:]).parent.mkdir(parents=True)
-    (machine.path / CONFIG[1:]).write_text((SETTINGS if registers_node else SETTINGS_WITHOUT_AGENT) + settings)
-    # k3s and its units would load modules into the kernel of the real machine.
-    (machine.path / "local/modprobe").symlink_to("/bin/true")
-    for unit in ("k3s", "k3s-agent"):
-        drop_in = machine.path / UNITS / f"{unit}.service.d/00-test.conf"
-        drop_in.parent.mkdir(exist_ok=True)
-        drop_in.write_text("[Service]\nExecStartPre=\n")
-    machine.check_output(f"ip route replace default via {GATEWAY}")  # k3s needs one
+    prepare_k3s(machine, (SETTINGS if registers_node else SETTINGS_WITHOUT_AGENT) + settings)
     if registers_node:
         (machine.path / "etc/rancher/resolv.conf").write_text(f"nameserver {GATEWAY}\n")
         (machine.path / K3S_DATA / "manifests").mkdir(parents=True)
         for name in MANIFESTS:
-            shutil.copy(_source() / "manifests" / name, machine.path / K3S_DATA / "manifests")
+            shutil.copy(k3s_source() / "manifests" / name, machine.path / K3S_DATA / "manifests")
         install_containerd(machine)
-
-
-def install_k3s(machine: SystemdMachine) -> None:
-    """Run k3s's installer after ``copy_k3s``, and start k3s."""
-    script = f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true sh {INSTALLER}"
-    machine.check_output(f"{script} && systemctl start k3s")
 
 
 def install_agent(machine: SystemdMachine, server: SystemdMachine, host: str = "10.0.0.1") -> None:
@@ -124,18 +85,6 @@ def install_agent(machine: SystemdMachine, server: SystemdMachine, host: str = "
     token = server.check_output(f"cat /{K3S_DATA}/node-token").strip()
     variables = f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true K3S_URL=https://{host}:6443"
     machine.check_output(f"{variables} K3S_TOKEN={token} sh {INSTALLER} && systemctl restart k3s-agent")
-
-
-def invocation_id(machine: SystemdMachine) -> str:
-    """Return systemd's id of the running k3s, which changes at each start; empty unless it is ready."""
-    done = machine.run("systemctl --quiet is-active k3s && systemctl show --value -p InvocationID k3s")
-    return done.stdout.strip()
-
-
-def wait_for_k3s(machine: SystemdMachine) -> None:
-    """Wait until the machine's k3s has started and its API server is ready."""
-    ready = f"systemctl is-active k3s && {CURL} --fail --max-time {CALL_TIMEOUT_S} {API}/readyz"
-    eventually(lambda: machine.run(ready).returncode == 0, f"k3s on {machine.name} is ready", START_TIMEOUT_S, 1.0)
 
 
 def ready_nodes(server: SystemdMachine) -> dict[str, str]:

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Literal
 
 from harness import REPOSITORY
+from harness.systemd.machine import SystemdMachine
 from harness.toolchains import cache
-from tests.install.roots import SystemdMachine, build_tools, wheel_of_checkout
+from tests.install.roots import build_tools, wheel_of_checkout
 from tests.kit.requirements import program
 
 Format = Literal["deb", "rpm"]

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from harness import REPOSITORY, released
 from harness.processes import eventually
+from harness.systemd.machine import INSTALL, INSTALL_TIMEOUT_S, SystemdMachine
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_servers import without_download
-from tests.install.roots import INSTALL, INSTALL_TIMEOUT_S, SystemdMachine
 
 PAGES = (DOCS / "disaster-recovery.md", DOCS / "point-in-time-recovery.md")
 SNAPSHOT = "mnt/backup/scheduled-n1-1798093440.zip"

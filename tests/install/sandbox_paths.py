@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from harness.processes import eventually
-from tests.install.roots import SystemdMachine
+from harness.systemd.machine import SystemdMachine
 
 LONE = "--cluster-init --address 127.0.0.1"  # on loopback the first start is quickest
 BACKUPS = "--snapshot-changes 1s --snapshot-schedule '* * * * *'"

@@ -8,7 +8,7 @@ import subprocess
 
 from harness import REPOSITORY, released
 from harness.processes import eventually
-from tests.install.roots import SystemdMachine
+from harness.systemd.machine import SystemdMachine
 
 DATA = "/var/lib/dqlite-py/data"
 TOKEN = f"--token {os.urandom(20).hex()}"
@@ -37,12 +37,12 @@ def use_released_program(machine: SystemdMachine, commit: str) -> None:
     shutil.copytree(released.source(commit), machine.path / "opt/released").chmod(0o755)
     script = subprocess.check_output(["git", "show", f"{commit}:install.sh"], cwd=REPOSITORY)
     (machine.path / "opt/released/install.sh").write_bytes(script)
-    (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
+    (paths,) = machine.program.glob("lib/*/site-packages/checkout.pth")
     paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
 
 
 def use_current_program(machine: SystemdMachine) -> None:
-    (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
+    (paths,) = machine.program.glob("lib/*/site-packages/checkout.pth")
     paths.write_text(paths.read_text().replace("/opt/released", "/srv/dqlite_py"))
 
 

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dqlite_py.cli.installer.k3s import bootstrap_key
-from tests.install.k3s_servers import CONFIG
-from tests.install.roots import UNITS, SystemdMachine, booted
+from harness.systemd.k3s import CONFIG
+from harness.systemd.machine import UNITS, SystemdMachine, booted
 from tests.install.services import TOKEN, assert_cluster_recovered
 
 K3S_TOKEN = "the-token-of-k3s"

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import DOCS, FENCE
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN
 from tests.kit.requirements import requires
 

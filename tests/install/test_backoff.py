@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.processes import eventually
-from tests.install.roots import SystemdMachine
+from harness.systemd.machine import SystemdMachine
 from tests.install.sandbox_paths import LONE
 
 COUNTER = "/run/dqlite-py.failures"

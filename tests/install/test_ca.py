@@ -14,8 +14,9 @@ import pytest
 from harness.processes import eventually
 from harness.products import etcd_binary
 from harness.released import SECOND
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import DOCS, code_blocks
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import use_current_program, use_released_program
 from tests.kit.requirements import requires
 

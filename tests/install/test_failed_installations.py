@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
 from tests.install.idle_k3s import K3S, add_idle_k3s
 from tests.install.k3s_page import members
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN, insert, refusal, rows
 
 pytestmark = [pytest.mark.process, pytest.mark.requires(*SYSTEMD_MACHINES)]

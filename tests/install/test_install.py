@@ -23,9 +23,10 @@ from dqlite_py.cli.service_unit import parse_exec_start
 from harness import REPOSITORY
 from harness.processes import ServerProcess
 from harness.products import Address
+from harness.systemd.machine import SystemdMachine
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_page import members, type_block
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, build_tools, roots, wheel_of_checkout
+from tests.install.roots import SYSTEMD_MACHINES, build_tools, roots, wheel_of_checkout
 from tests.kit.requirements import require_program, requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.k3s import HARNESS, K3S_DATA, K3S_TAGS
+from harness.systemd.machine import SystemdMachine
 from harness.toolchains import go_program
 from tests.install.k3s_page import HEALTH, find_leader, install_datastore
-from tests.install.k3s_servers import K3S_DATA, K3S_TAGS
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
-from tests.interop import INTEROP
+from tests.install.roots import SYSTEMD_MACHINES, roots
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow
@@ -44,7 +44,7 @@ def kill_leader(machines: list[SystemdMachine]) -> SystemdMachine:
 
 def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine], may_build: bool) -> None:
     """Make k3s's own datastore calls while the leader is killed."""
-    program = go_program("k3s", ".", build=may_build, beside=INTEROP)
+    program = go_program("k3s", ".", build=may_build, beside=HARNESS)
     install_datastore(machines)
     lost = find_leader(machines)
     client_machine = next(one for one in machines if one is not lost)
@@ -72,7 +72,7 @@ def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine]
 
 def test_k3s_servers_share_their_bootstrap_data(machines: list[SystemdMachine], may_build: bool) -> None:
     """Run k3s's startup code on one machine after the other, while a member is down."""
-    program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS, beside=INTEROP)
+    program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS, beside=HARNESS)
     install_datastore(machines)
     lost = kill_leader(machines)
     machines = [machine for machine in machines if machine is not lost]

@@ -12,11 +12,12 @@ from dqlite_py.cli.installer.k3s import derived_secret, secret_of
 from dqlite_py.cli.installer.layout import PROXY_UNIT
 from harness import REPOSITORY
 from harness.processes import eventually
+from harness.systemd.k3s import CONFIG, K3S_DATA
+from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
 from tests.docs.pages import code_blocks
 from tests.install.idle_k3s import K3S, add_idle_k3s
 from tests.install.k3s_page import PAGE
-from tests.install.k3s_servers import CONFIG, K3S_DATA
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import LONE
 from tests.install.services import TOKEN, insert, refusal, rows
 from tests.kit.requirements import requires

@@ -10,11 +10,12 @@ import yaml
 
 from harness.processes import eventually
 from harness.products import NEWER_ETCD, etcd_binary
+from harness.systemd.machine import SystemdMachine, booted
 from harness.toolchains import conda_programs
 from tests.docs.control_plane import VERSION, programs
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, install_deb
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.kit.requirements import program, requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(3600)]

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
+from harness.systemd.machine import UNITS, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN, assert_cluster_recovered, insert, rows
 from tests.kit.requirements import require_program, requires
 

@@ -14,7 +14,8 @@ from harness import REPOSITORY
 from harness.ports import free_ports
 from harness.processes import Cluster
 from harness.products import EarlierDqlite
-from tests.install.roots import INSTALL_TIMEOUT_S, build_environment, build_tools, wheel_of_checkout
+from harness.systemd.machine import INSTALL_TIMEOUT_S
+from tests.install.roots import build_environment, build_tools, wheel_of_checkout
 from tests.kit.requirements import requires, unavailable
 
 # A program that embeds a member, which joins the cluster.

@@ -15,7 +15,8 @@ from packaging.utils import canonicalize_name
 from deploy.pin_requirements import PINS, groups
 from dqlite_py.cli.installer.dependencies import EXTRAS
 from harness import REPOSITORY
-from tests.install.roots import SYSTEMD_MACHINES, booted, wheel_of_checkout, wheels
+from harness.systemd.machine import booted
+from tests.install.roots import SYSTEMD_MACHINES, wheel_of_checkout, wheels
 from tests.kit.requirements import requires
 
 PIN = re.compile(r"([\w-]+)==(\S+)(?: ;[^\\\n]+)?(?: *\\\n +--hash=sha256:[0-9a-f]{64})+\n")

@@ -18,6 +18,9 @@ import pytest
 from dqlite_py.version import PRODUCT_VERSION
 from harness import released
 from harness.processes import eventually
+from harness.systemd.k3s import INSTALLER, K3S_DATA, install_k3s, invocation_id, k3s_program, wait_for_k3s
+from harness.systemd.machine import SystemdMachine, booted
+from harness.systemd.networks import address_of, connect, cut_power, replace_hardware
 from tests.docs.pages import DOCS, code_blocks
 from tests.install import k3s_faults
 from tests.install.k3s_cluster import CONFIGMAPS, DROP_IN, TIMEOUT_S, Cluster, install_package, set_up, uninterrupted
@@ -29,23 +32,9 @@ from tests.install.k3s_objects import (
     writing,
 )
 from tests.install.k3s_page import HEALTH, find_leader, members, type_block
-from tests.install.k3s_servers import (
-    INSTALLER,
-    K3S_DATA,
-    K3S_NODES,
-    call,
-    copy_k3s,
-    install_k3s,
-    invocation_id,
-    k3s_program,
-    wait_for_k3s,
-    watch,
-    without_download,
-)
-from tests.install.networks import address_of, connect, cut_power, replace_hardware
+from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, watch, without_download
 from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, install_deb, package_of_checkout
 from tests.install.recovery_pages import SNAPSHOT, follow
-from tests.install.roots import SystemdMachine, booted
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
 from tests.kit.requirements import program
 from tests.kubernetes.api_client import ApiError

@@ -8,18 +8,10 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.k3s import invocation_id, k3s_program, wait_for_k3s
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import DOCS, code_blocks
-from tests.install.k3s_servers import (
-    K3S_NODES,
-    call,
-    copy_k3s,
-    invocation_id,
-    k3s_program,
-    wait_for_k3s,
-    watch,
-    without_download,
-)
-from tests.install.roots import SystemdMachine, booted
+from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, watch, without_download
 from tests.kubernetes.api_client import ApiError
 
 pytestmark = [

@@ -15,22 +15,14 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.k3s import K3S_DATA, invocation_id, k3s_program, wait_for_k3s
+from harness.systemd.machine import SystemdMachine, booted
+from harness.systemd.networks import address_of
 from tests.install.k3s_cluster import CONFIGMAPS, TIMEOUT_S, Cluster, set_up
 from tests.install.k3s_page import HEALTH
-from tests.install.k3s_servers import (
-    K3S_DATA,
-    K3S_NODES,
-    call,
-    invocation_id,
-    k3s_program,
-    wait_for_k3s,
-    watch,
-    without_download,
-)
-from tests.install.networks import address_of
+from tests.install.k3s_servers import K3S_NODES, call, watch, without_download
 from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout
 from tests.install.recovery_pages import EXAMPLE_TIME, PAGES, SNAPSHOT, follow, released_pages, wait_until_archived
-from tests.install.roots import SystemdMachine, booted
 from tests.install.services import refusal
 
 pytestmark = [

@@ -8,23 +8,14 @@ from base64 import b64encode
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.k3s import K3S_DATA, invocation_id, k3s_program
+from harness.systemd.machine import SystemdMachine, booted
 from tests.backup.archives import moment_between_writes
 from tests.cli.key_restore.memory_cluster import Report
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.containers import IMAGE
 from tests.install.k3s_objects import NAMESPACE, Ledger, watch_differences, writing
-from tests.install.k3s_servers import (
-    K3S_DATA,
-    K3S_NODES,
-    call,
-    copy_k3s,
-    invocation_id,
-    k3s_program,
-    wait_for_nodes,
-    watch,
-    without_download,
-)
-from tests.install.roots import SystemdMachine, booted
+from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, wait_for_nodes, watch, without_download
 from tests.kubernetes.api_client import ApiError
 
 pytestmark = [

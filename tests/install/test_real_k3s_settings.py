@@ -10,19 +10,12 @@ import pytest
 
 from harness.bucket import ADMIN, BUCKET, BucketServer
 from harness.processes import eventually
+from harness.systemd.k3s import API, CONFIG, K3S_DATA, SETTINGS_WITHOUT_AGENT, install_k3s, k3s_program
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import code_blocks
 from tests.install.k3s_page import PAGE, members, type_block
-from tests.install.k3s_servers import (
-    API,
-    CONFIG,
-    K3S_DATA,
-    SETTINGS_WITHOUT_AGENT,
-    copy_k3s,
-    install_k3s,
-    k3s_program,
-    without_download,
-)
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.k3s_servers import copy_k3s, without_download
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import refusal
 from tests.kit.requirements import program
 

@@ -14,10 +14,10 @@ import pytest
 
 from harness.machines import Machine, Machines
 from harness.processes import eventually
+from harness.systemd.cgroups import make_v1_cgroups, remove_cgroup
 from harness.toolchains import conda_programs
 from tests.docs.control_plane import CONFIG, STORE, VERSION, ControlPlane, programs
 from tests.docs.pages import PageRunner, member_command
-from tests.install.cgroups import make_v1_cgroups, remove_cgroup
 from tests.install.containers import CONTAINERS, IMAGE, image
 from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, ROOT_USER, program
 

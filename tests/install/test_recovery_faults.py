@@ -8,9 +8,10 @@ import pytest
 
 from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from harness.processes import eventually
-from tests.install.k3s_servers import CONFIG
+from harness.systemd.k3s import CONFIG
+from harness.systemd.machine import SystemdMachine, booted
 from tests.install.recovery_pages import Terminal
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, refusal, rows
 from tests.install.sleeping_k3s import K3S_TOKEN, put, services_with_k3s
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
-from tests.install.k3s_servers import invocation_id
+from harness.systemd.k3s import invocation_id
+from harness.systemd.machine import SystemdMachine
 from tests.install.recovery_pages import EXAMPLE_TIME, PAGES, SNAPSHOT, follow, released_pages, wait_until_archived
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN, assert_cluster_recovered
 from tests.install.sleeping_k3s import services_with_k3s
 

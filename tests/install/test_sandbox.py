@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
-from tests.install.roots import INSTALL, UNITS, SystemdMachine
+from harness.systemd.machine import INSTALL, UNITS, SystemdMachine
 from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ODD, ROOT_HOME, SETTINGS, wait_for_backup
 
 pytestmark = pytest.mark.process

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.systemd.machine import booted
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_page import type_block
-from tests.install.roots import SYSTEMD_MACHINES, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal
 from tests.kit.requirements import requires
 

@@ -10,7 +10,8 @@ from random import Random
 
 import pytest
 
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
+from harness.systemd.machine import INSTALL, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, refusal, rows
 from tests.kit.requirements import require_module, requires

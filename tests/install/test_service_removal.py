@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
-from tests.install.roots import SYSTEMD_MACHINES, booted
+from harness.systemd.machine import booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import DATA, TOKEN, assert_cluster_recovered, insert, rows
 from tests.kit.requirements import requires
 

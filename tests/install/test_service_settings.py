@@ -9,7 +9,8 @@ import pytest
 
 from dqlite_py.cli.installer.flags import read_flags
 from harness.released import PREVIOUS, SECOND, THIRD
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
+from harness.systemd.machine import INSTALL, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import LONE
 from tests.install.services import (
     DATA,

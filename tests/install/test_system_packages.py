@@ -12,9 +12,10 @@ import pytest
 from dqlite_py.version import RELEASE
 from harness import released
 from harness.processes import eventually
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.packages import PACKAGE_TOOLS, Format, copy_package, package_of_checkout
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import TOKEN, assert_cluster_recovered, insert, rows, use_released_program
 from tests.kit.requirements import program, requires
 

@@ -13,8 +13,9 @@ import pytest
 from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, vrrp_channel
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT
 from harness.processes import eventually
-from tests.install.networks import connect, cut_power
-from tests.install.roots import SYSTEMD_MACHINES, UNITS, SystemdMachine, booted
+from harness.systemd.machine import UNITS, SystemdMachine, booted
+from harness.systemd.networks import connect, cut_power
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.kit.requirements import program, requires
 
 pytestmark = pytest.mark.process

@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from harness.processes import eventually
+from harness.systemd.k3s import K3S_DATA, install_k3s, k3s_program, wait_for_k3s
+from harness.systemd.machine import SystemdMachine, booted
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_page import type_block
-from tests.install.k3s_servers import K3S_DATA, copy_k3s, install_k3s, k3s_program, wait_for_k3s, without_download
-from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
+from tests.install.k3s_servers import copy_k3s, without_download
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.services import refusal
 from tests.kit.requirements import requires
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.install.roots import SystemdMachine
+from harness.systemd.machine import SystemdMachine
 
 GATEWAY = "10.0.0.250"  # nothing has this address
 DEVICES = "cni0 flannel.1 dqlite-vip"  # the services of a machine create them

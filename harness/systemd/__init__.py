@@ -1,0 +1,1 @@
+"""Test machines that boot systemd, and real k3s on them."""
