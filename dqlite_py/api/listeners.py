@@ -75,6 +75,7 @@ class ClientPortServer:
             )
         )
         self.connections = self._port.connections
+        self.adopt = self._port.adopt
 
     async def start(self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str) -> list[int]:
         """Listen on every endpoint, and return the port numbers that were bound.

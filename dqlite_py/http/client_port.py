@@ -112,6 +112,16 @@ class ClientPort:
         self._timeout_task = self.owner.create_task(self._check_timeouts())
         return ports
 
+    def adopt(self, connection: socket.socket, tls: ssl.SSLContext) -> None:
+        """Serve a new TLS connection that another process has accepted, under the usual limits."""
+        self.owner.create_task(self._serve_adopted(connection, tls))
+
+    async def _serve_adopted(self, connection: socket.socket, tls: ssl.SSLContext) -> None:
+        try:
+            await self.loop.connect_accepted_socket(partial(TlsHandshakeProtocol, self, tls), connection)
+        except OSError:  # the client has already disconnected
+            connection.close()
+
     async def stop(self, grace_s: float) -> None:
         """Stop accepting, give running requests ``grace_s`` to finish, then cancel the rest.
 

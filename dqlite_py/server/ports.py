@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
@@ -29,6 +30,7 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.replica.replica import Replica
+from dqlite_py.server.proxy_link import ProxyLink
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.status.contract import StatusDependencies
@@ -190,6 +192,7 @@ class ServerPorts:
             max_request_bytes=config.limits.max_request_bytes,
             settings=config.serving,
         )
+        self.proxy_link = ProxyLink(replica, self._adopt)
         metric_sources = metrics_binding.MetricSources(
             replica,
             machine,
@@ -262,6 +265,13 @@ class ServerPorts:
         await self._open_http(self._http, self._config.serving.http_urls, tasks)
         endpoints = _endpoints(self._config.member.listen_client_urls)
         await self._clients.start(endpoints, self._tls, "listen-client-urls")
+        # The proxy for k3s stands in for the first TCP endpoint.
+        if next((endpoint.uses_tls for endpoint in endpoints if not endpoint.is_unix), False):
+            self.proxy_link.open(self._config.member.data_dir)
+
+    def _adopt(self, connection: socket.socket) -> None:
+        assert self._tls is not None
+        self._clients.adopt(connection, self._tls)
 
     async def _open_http(self, server: HttpServer, urls: tuple[str, ...], tasks: asyncio.TaskGroup) -> None:
         endpoints = _endpoints(urls)
@@ -271,6 +281,7 @@ class ServerPorts:
 
     async def close(self, grace_s: float) -> None:
         """Accept no new calls, let running ones finish for ``grace_s``, then cancel them."""
+        self.proxy_link.close()
         await self._clients.stop(grace_s)
         await self._metrics.stop()
         await self._http.stop()

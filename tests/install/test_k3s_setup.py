@@ -109,6 +109,8 @@ def test_the_proxy_follows_the_members_while_the_local_one_is_down(tmp_path: Pat
         assert "has written nothing" in refusal(first, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
         insert(first, 1)
         first.check_output(PROXIED)
+        log = first.path / f"var/log/units/{PROXY_UNIT}.log"
+        assert "passing new connections" in log.read_text()  # despite the sandboxes of both units
 
         cache = first.path / "var/lib/dqlite-py/proxy.json"
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cli.installer import proxy
+from dqlite_py.cli.installer import proxy_members
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 
 LOCAL, INHERITED, MEMBER = (f"https://{host}:2379" for host in ("localhost", "10.0.0.2", "10.0.0.3"))
@@ -26,10 +26,10 @@ def test_a_member_is_tried_before_a_stranger_at_a_listed_address(
         cluster_id, urls = (0xA, [INHERITED, MEMBER]) if url == MEMBER else (0xB, [INHERITED])
         return {"cluster_id": cluster_id, "members": [{"id": n, "client_urls": [one]} for n, one in enumerate(urls)]}
 
-    monkeypatch.setattr(proxy, "send_request", respond)
-    monkeypatch.setattr(proxy, "load_current_token", lambda _: "token")
+    monkeypatch.setattr(proxy_members, "send_request", respond)
+    monkeypatch.setattr(proxy_members, "load_current_token", lambda _: "token")
     (tmp_path / "identity.json").write_text('{"cluster_id": "a"}')
     (tmp_path / "cache").write_text(json.dumps([INHERITED, MEMBER]))
-    members = proxy.Members(LOCAL, str(tmp_path), tmp_path / "cache")
+    members = proxy_members.Members(LOCAL, str(tmp_path), tmp_path / "cache")
     members.refresh()
     assert members.urls == [LOCAL, MEMBER, INHERITED]

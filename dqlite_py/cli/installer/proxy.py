@@ -1,155 +1,199 @@
-"""A TCP proxy that connects k3s to the first member that accepts a connection.
+"""A TCP proxy that passes k3s's connections to the local member, or else relays them to another one.
 
 k3s reads its list of endpoints only at its start. Its second endpoint is therefore this proxy,
 which follows the cluster's membership. TLS passes through: every member's certificate is valid for
 127.0.0.1, and the member verifies k3s's certificate.
 
+The proxy runs on every machine and is usually idle. To save memory, it imports neither asyncio,
+logging nor OpenSSL.
+
 Usage: python -m dqlite_py.cli.installer.proxy PORT LOCAL_URL DATA_DIRECTORY CACHE_FILE
+
+With port 0, the program only keeps the cache file current.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
+import os
+import select
 import socket
 import sys
+import threading
+import time
 from collections.abc import Sequence
-from contextlib import closing
-from pathlib import Path
+from contextlib import suppress
 from typing import Final
-from urllib.parse import urlsplit
 
-from dqlite_py.cluster.enrollment import STATUS_REQUEST, EnrollmentFailed, EnrollmentFailureReason, send_request
-from dqlite_py.cluster.token_rotation import load_current_token, load_former_token
-from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import DqliteError
-from dqlite_py.journal.datadir import IDENTITY_FILE
-from dqlite_py.system.disk import atomic_write
+from dqlite_py.cli.installer.proxy_relay import relay
+from dqlite_py.system.handoff import MAX_MESSAGE_BYTES, handoff_address, handoff_socket, is_same_user
 
-log = logging.getLogger(__name__)
-
-REFRESH_INTERVAL_S: Final = 2.0
-CONNECT_TIMEOUT_S: Final = 1.5  # a lost SYN is retransmitted after 1 s
-CHUNK_BYTES: Final = 256 << 10
-# A connection to a machine that lost power ends after this time, even if k3s is only waiting.
-DEAD_PEER_TIMEOUT_S: Final = 10
+RETRY_INTERVAL_S: Final = 2.0
+ACCEPT_RETRY_S: Final = 0.1
+LISTEN_BACKLOG: Final = 1024
+THREAD_STACK_BYTES: Final = 512 << 10  # the default of 8 MiB would exhaust a 32-bit address space
+_SIGKILL: Final = 9
 
 
-class Members:
-    """The client URLs of the cluster, with the local member first, and then the member that last responded.
+def _log(message: str) -> None:
+    with suppress(OSError):  # a broken log must not disconnect k3s
+        sys.stderr.write(f"{message}\n")
 
-    The list is cached in a file, because the local member may be down after a reboot. The next
-    response of a member replaces it.
+
+class Poller:
+    """The child process that asks the cluster for its members.
+
+    It runs the proxy's own command with port 0. Every release maintains the cache file under that
+    command, so it also works after the program's files were upgraded or rolled back.
     """
 
-    def __init__(self, local_url: str, data_directory: str, cache: Path) -> None:
+    def __init__(self, arguments: Sequence[str]) -> None:
+        isolation = ["-I"] if sys.flags.isolated else []
+        self._command = [sys.executable, *isolation, "-m", "dqlite_py.cli.installer.proxy", "0", *arguments]
+        self._input, _ = os.pipe()  # the other end closes when this process exits
+        self._pid = 0
+        self._next_start_s = 0.0
+
+    def ensure_running(self) -> None:
+        """Start the process unless it runs, or was started only a moment ago."""
+        if self._pid and os.waitpid(self._pid, os.WNOHANG)[0]:
+            self._pid = 0
+        if self._pid or time.monotonic() < self._next_start_s:
+            return
+        self._next_start_s = time.monotonic() + RETRY_INTERVAL_S
+        actions = [(os.POSIX_SPAWN_DUP2, self._input, 0)]
+        try:
+            self._pid = os.posix_spawn(sys.executable, self._command, os.environ, file_actions=actions)
+        except OSError as error:
+            _log(f"cannot update the member list: {error}")
+
+    def stop(self) -> None:
+        """End the process, if it runs."""
+        if self._pid:
+            os.kill(self._pid, _SIGKILL)
+            os.waitpid(self._pid, 0)
+            self._pid = 0
+
+
+class MemberCache:
+    """The other voters' client URLs. They are in a file, because the local member may be down after a reboot."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.unsaved: list[str] | None = None  # a list that could not be written, as on a full disk
+
+    def load(self) -> list[str]:
+        """Return the URLs in the order in which they are tried."""
+        return list(dict.fromkeys([*(self.unsaved or ()), *self._read()]))
+
+    def store(self, urls: list[str]) -> None:
+        """Replace the list. After an error, it remains in ``unsaved``."""
+        try:
+            if urls != self._read():
+                with open(f"{self._path}.new", "w") as file:
+                    json.dump(urls, file)
+                    file.flush()
+                    os.fsync(file)
+                os.replace(file.name, self._path)
+                _log(f"the other members are now: {', '.join(urls) or 'none'}")
+            self.unsaved = None
+        except OSError as error:
+            if urls != self.unsaved:
+                _log(f"cannot save the member list: {error}")
+            self.unsaved = urls
+
+    def _read(self) -> list[str]:
+        try:
+            with open(self._path, "rb") as file:
+                return list(map(str, json.load(file)))
+        except (OSError, TypeError, ValueError):  # the next report replaces a missing or damaged file
+            return []
+
+
+class Proxy:
+    """Accepts connections. While it is linked to the local member, it has no timer and holds no connection."""
+
+    def __init__(self, local_url: str, data_directory: str, cache: str) -> None:
         self._local_url = local_url
         self._data_directory = data_directory
-        self._cache = cache
-        self._tokens: list[ClusterToken] = []  # read again when no member accepts them
-        self._others: list[str] = []
-        try:
-            self._others = list(json.loads(cache.read_bytes()))
-        except (OSError, TypeError, ValueError) as error:
-            log.info("the other members are not known yet: %s", error)
+        self._cache = MemberCache(cache)
+        self._poller = Poller([local_url, data_directory, cache])
+        self._link: socket.socket | None = None
+        self._events = select.poll()
 
-    @property
-    def urls(self) -> list[str]:
-        """The URLs in the order in which they are tried."""
-        return [self._local_url, *self._others]
-
-    def refresh(self) -> None:
-        """Fetch the member list from the first member that responds. Blocks. Raises OSError and DqliteError."""
-        if not self._tokens:
-            stored = (load(self._data_directory) for load in (load_current_token, load_former_token))
-            self._tokens = [token for token in stored if token]
-        for url in self.urls:
-            if (others := self._fetch(url)) is not None:
-                # A stranger that has inherited the address of a stopped member also accepts connections.
-                self._store(sorted(others, key=lambda other: other != url))
-                return
-        self._tokens = []
-
-    def _fetch(self, url: str) -> list[str] | None:
-        for token in self._tokens:
-            try:
-                status = send_request(url, token, STATUS_REQUEST)
-            except EnrollmentFailed as error:
-                if error.failure is EnrollmentFailureReason.WRONG_TOKEN:
-                    continue
-                return None
-            if self._cluster_id() not in (0, status["cluster_id"]):  # two clusters can share a token
-                return None
-            own_id = status["member_id"] if url == self._local_url else None
-            # A learner, such as a read replica, accepts connections but refuses k3s's calls.
-            others = [one for one in status["members"] if one["id"] != own_id and not one.get("is_learner")]
-            urls = [one for member in others for one in member["client_urls"]]
-            return [one for one in urls if one.startswith("https://")] if status["members"] else None
-        return None
-
-    def _cluster_id(self) -> int:
-        """Return the id of the local member's cluster; 0 while it has no data."""
-        try:
-            return int(json.loads(Path(self._data_directory, IDENTITY_FILE).read_bytes())["cluster_id"], 16)
-        except (OSError, ValueError, LookupError, TypeError):
-            return 0
-
-    def _store(self, others: list[str]) -> None:
-        if others != self._others:
-            self._others = others
-            log.info("the other members are now: %s", ", ".join(others) or "none")
-            with atomic_write(str(self._cache), f"{self._cache}.new") as file:
-                file.write(json.dumps(others).encode())
-
-
-async def _connect(urls: Sequence[str]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    for parts in map(urlsplit, urls):
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                reader, writer = await asyncio.open_connection(parts.hostname, parts.port, limit=CHUNK_BYTES)
-        except OSError as error:
-            log.debug("cannot connect to %s: %r", parts.netloc, error)
-            continue
-        connection = writer.get_extra_info("socket")
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_PEER_TIMEOUT_S // 2)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
-        return reader, writer
-    raise ConnectionError("no member accepts connections")
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with closing(writer):  # this also ends the opposite direction
-        while chunk := await reader.read(CHUNK_BYTES):
-            writer.write(chunk)
-            await writer.drain()
-
-
-async def relay(members: Members, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Connect one client to a member until either side closes. The client reconnects after a failure."""
-    with closing(writer):
-        try:
-            member_reader, member_writer = await _connect(members.urls)
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(_copy(reader, member_writer))
-                tasks.create_task(_copy(member_reader, writer))
-        except* OSError as errors:
-            log.debug("a connection failed: %r", errors.exceptions[0])
-
-
-async def serve(port: int, members: Members) -> None:
-    """Accept connections on the loopback address, and keep the member list current, until cancelled."""
-    async with await asyncio.start_server(lambda *streams: relay(members, *streams), "127.0.0.1", port):
+    def serve(self, listener: socket.socket) -> None:
+        """Serve a listening socket forever."""
+        listener.setblocking(False)
+        self._events.register(listener, select.POLLIN)
+        ready: dict[int, int] = {}
         while True:
-            try:
-                await asyncio.to_thread(members.refresh)
-            except (OSError, DqliteError) as error:
-                log.warning("cannot update the member list: %s", error)
-            await asyncio.sleep(REFRESH_INTERVAL_S)
+            if self._link is not None and self._link.fileno() in ready:
+                self._receive_members(self._link)
+            if self._link is None and not self._try_link():
+                self._poller.ensure_running()
+            elif self._cache.unsaved is not None and not ready:
+                self._cache.store(self._cache.unsaved)
+            if listener.fileno() in ready:
+                self._accept(listener)
+            is_settled = self._link is not None and self._cache.unsaved is None
+            ready = dict(self._events.poll(None if is_settled else RETRY_INTERVAL_S * 1000))
+
+    def _try_link(self) -> bool:
+        with suppress(OSError), handoff_socket() as link:  # the member is down, or its release has no such socket
+            link.connect(handoff_address(self._data_directory))
+            if is_same_user(link):
+                self._link = link.dup()
+                self._events.register(self._link, select.POLLIN)
+                _log("passing new connections to the local member")
+        return self._link is not None
+
+    def _receive_members(self, link: socket.socket) -> None:
+        try:
+            urls = json.loads(link.recv(MAX_MESSAGE_BYTES))
+        except (OSError, ValueError):  # the message is empty when the member has closed the link
+            _log("lost the local member; relaying new connections")
+            self._events.unregister(link)
+            link.close()
+            self._link = None
+            time.sleep(ACCEPT_RETRY_S)  # a member that closes every link must not cause a busy loop
+        else:
+            self._poller.stop()
+            self._cache.store(urls)
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            client, _ = listener.accept()
+            with client:
+                if not self._try_handoff(client):
+                    urls = [self._local_url, *self._cache.load()]
+                    threading.Thread(target=relay, args=(client.dup(), urls), daemon=True).start()
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        except (OSError, RuntimeError) as error:  # no file descriptor or thread is left
+            _log(f"cannot serve a connection: {error}")
+            time.sleep(ACCEPT_RETRY_S)
+
+    def _try_handoff(self, client: socket.socket) -> bool:
+        if self._link is None:
+            return False
+        try:
+            socket.send_fds(self._link, [b"c"], [client.fileno()])
+        except OSError:  # the member has just stopped, or its queue is full
+            return False
+        return True
+
+
+def main(port: str, local_url: str, data_directory: str, cache: str) -> None:
+    """Run the proxy on the loopback address or, with port 0, its child process."""
+    if int(port):
+        threading.stack_size(THREAD_STACK_BYTES)
+        with socket.create_server(("127.0.0.1", int(port)), backlog=LISTEN_BACKLOG) as listener:
+            Proxy(local_url, data_directory, cache).serve(listener)
+    else:
+        from dqlite_py.cli.installer.proxy_members import poll_members  # it takes 9 MB of memory
+
+        poll_members(local_url, data_directory, cache)
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.INFO, format="%(message)s")
-    asyncio.run(serve(int(sys.argv[1]), Members(sys.argv[2], sys.argv[3], Path(sys.argv[4]))))
+    main(*sys.argv[1:])

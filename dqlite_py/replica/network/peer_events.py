@@ -62,7 +62,7 @@ class PeerEventHandler:
         self._members: dict[int, tuple[str, ...]] = {}
         # Called after a burst of messages has been delivered.
         self.on_input_drained = self._driver.process_outputs
-        self.on_members_changed: Callable[[], None] = lambda: None
+        self.on_members_changed: list[Callable[[], None]] = []
         self._rejections = RejectionLogLimiter()
 
     def set_components(
@@ -92,7 +92,8 @@ class PeerEventHandler:
         leaving = {peer: urls for peer, urls in self._members.items() if peer not in members}
         self._members = members
         self._transport.set_peers({**leaving, **members})
-        self.on_members_changed()
+        for notify in self.on_members_changed:
+            notify()
         if leaving:
             self._env.tasks.spawn(self._disconnect_removed())
 
