@@ -147,9 +147,9 @@ def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], boo
     tokens_max = STATEMENT_SUPERVISOR.budget_bytes // _TOKEN_BYTES
     if len(sql) > MAX_STATEMENT_BYTES and any(islice(TOKEN_PATTERN.finditer(sql), tokens_max, None)):
         raise _too_big(f"a statement has more than {tokens_max} tokens: split it")
-    statements = StatementRunner(connection, is_late=is_cancelled, max_result_bytes=0, savepoints=True)
+    statements = StatementRunner(connection, is_late=is_cancelled, savepoints=True)
     try:
-        statements.run(sql, consume=_discard)
+        statements.run(sql, (), _discard)
         touched = statements.table_access()
     finally:
         # Only the garbage collector frees an Authorizer.

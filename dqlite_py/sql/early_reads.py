@@ -49,7 +49,7 @@ def has_same_rows(
     deadline.start_lazily()
 
     def query(reader: SqlConnection) -> pb.Result:
-        runner = StatementRunner(reader, is_late=deadline.is_expired, deadline=deadline, max_result_bytes=0)
+        runner = StatementRunner(reader, is_late=deadline.is_expired, deadline=deadline)
         return values.ResultEncoder(MAX_RESULT_BYTES, packs_rows=packs_rows).run(runner, statement)[1]
 
     try:

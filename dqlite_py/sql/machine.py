@@ -256,7 +256,6 @@ class SqlMachine:
             session,
             is_late=cpu_deadline.is_expired,
             deadline=cpu_deadline,
-            max_result_bytes=0,
             may_return_rows=command.may_read,
             continue_on_error=request.each,
             state=values.decode_write_connection_state(request, self._version()),

@@ -143,7 +143,6 @@ class ResultStream:
             session,
             is_late=self._is_late,
             deadline=self.cpu_deadline,
-            max_result_bytes=0,
             state=values.decode_query_connection_state(request, self.version),
             registered=self.registered,
         )

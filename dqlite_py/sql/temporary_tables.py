@@ -255,9 +255,7 @@ class TransactionTemporaries:
         if self._database is None:
             return
         try:
-            statements = StatementRunner(
-                session, is_late=never_late, deadline=deadline, max_result_bytes=0, may_write=True
-            )
+            statements = StatementRunner(session, is_late=never_late, deadline=deadline, may_write=True)
             statements.flush_virtual_tables()
         except StatementError:
             roll_back_transaction(self._database.writer.connection)  # the table may have discarded them

@@ -524,9 +524,7 @@ class LeaderTransactions:
 
         def last(session: SqlConnection) -> SqlOutcome:
             deadline.start_lazily()
-            statements = StatementRunner(
-                session, is_late=never_late, deadline=deadline, max_result_bytes=0, may_write=True
-            )
+            statements = StatementRunner(session, is_late=never_late, deadline=deadline, may_write=True)
             statements.end()
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)
@@ -618,7 +616,6 @@ def _run_one(
         session,
         is_late=cpu_deadline.is_expired,
         deadline=cpu_deadline,
-        max_result_bytes=0,
         savepoints=True,
         may_return_rows=transaction.may_read,
         state=transaction.take_connection_state(request),

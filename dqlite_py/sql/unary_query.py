@@ -88,7 +88,6 @@ def run_buffered_query(
         session,
         is_late=deadline.is_expired,
         deadline=deadline,
-        max_result_bytes=0,
         state=values.decode_query_connection_state(request, version),
         registered=registered,
     )

@@ -50,9 +50,7 @@ class AppFunctions:
 
         def query(connection: apsw.Connection) -> DirectQueryResult | None:
             with self._installed_on(connection) as remaining:
-                runner = StatementRunner(
-                    connection, is_late=never_late, max_result_bytes=0, state=state, registered=remaining
-                )
+                runner = StatementRunner(connection, is_late=never_late, state=state, registered=remaining)
                 return _collect(runner, sql, parameters)
 
         try:

@@ -37,7 +37,7 @@ def dry_run_on_empty_database(
     """
     with closing(apsw.Connection(":memory:")) as connection:
         connection.execute(f"PRAGMA query_only = {read_only:d}; BEGIN")
-        runner = StatementRunner(connection, is_late=is_late, max_result_bytes=0, state=state)
+        runner = StatementRunner(connection, is_late=is_late, state=state)
         try:
             for sql, runs in statements:
                 runner.run(sql, runs, consume=lambda _columns, _rows: None)

@@ -77,10 +77,9 @@ MAX_ABANDONED_REPEATS: Final = 2  # with the same text, so that a client's retri
 
 @dataclass(slots=True)
 class ExecutionResult(ChangeCounters):
-    """The columns, rows and counters of one statement, over all of its parameter sets."""
+    """The columns and counters of one statement, over all of its parameter sets."""
 
     columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
-    rows: list[Row] = field(default_factory=list)
     may_have_written: bool = False
     written_tables: TableSet = NO_TABLES  # may include more than were really changed
 
@@ -131,7 +130,6 @@ class StatementRunner:
         connection: object,
         *,
         is_late: Callable[[], bool],
-        max_result_bytes: int,
         savepoints: bool = False,
         continue_on_error: bool = False,
         may_return_rows: bool = True,
@@ -163,7 +161,6 @@ class StatementRunner:
         self._continues_on_error, self._undoes_each = (continue_on_error, continue_on_error or savepoints)
         self._may_return_rows = may_return_rows
         self._is_late = is_late
-        self.remaining_result_bytes = max_result_bytes
         self._wrote_only_ordinary_tables: bool | None = None  # None until something is written
         # The call count is that at the start of the statement.
         self._number = self._authorizer_calls = 0
@@ -179,12 +176,11 @@ class StatementRunner:
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows may remain
 
-    def run(self, sql: str, runs: Sequence[Parameters] = (), consume: RowConsumer | None = None) -> ExecutionResult:
+    def run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer) -> ExecutionResult:
         """Run one statement once for each parameter set in ``runs``, or once without parameters.
 
-        If ``consume`` is given, it receives the rows of each run and must limit their total size,
-        and the result has no rows. Raises StatementError, or apsw.Error for a failure that the
-        statement did not cause.
+        ``consume`` receives the rows of each run, and must limit their total size. Raises StatementError,
+        or apsw.Error for a failure that the statement did not cause.
         """
         if self._log is None:
             return self._rewrite_and_run(sql, runs, consume)
@@ -200,7 +196,7 @@ class StatementRunner:
                 self._kept_change_count = self._log.pending_count
         return result
 
-    def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
+    def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
         state = self._authorizer.state
         plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
@@ -214,9 +210,7 @@ class StatementRunner:
         finally:
             state.set_foreign_keys(True)
 
-    def _run(
-        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None, *, counts: bool
-    ) -> ExecutionResult:
+    def _run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer, *, counts: bool) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
         start, calls_before = authorizer.state.total_changes(), authorizer.call_count
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
@@ -320,7 +314,7 @@ class StatementRunner:
         cursor: apsw.Cursor,
         sql: str,
         runs: Sequence[Parameters],
-        consume: RowConsumer | None,
+        consume: RowConsumer,
         result: ExecutionResult,
         *,
         counts: bool,
@@ -371,28 +365,21 @@ class StatementRunner:
         self._run_internal(f"CREATE VIEW IF NOT EXISTS main.{SERVER_TABLE_PREFIX}analyzed AS SELECT 1")
         self._run_internal(f"DROP VIEW main.{SERVER_TABLE_PREFIX}analyzed")
 
-    def _take_rows(
-        self, rows: Iterable[Row], consume: RowConsumer | None, result: ExecutionResult, *, is_bulk: bool
-    ) -> None:
+    def _take_rows(self, rows: Iterable[Row], consume: RowConsumer, result: ExecutionResult, *, is_bulk: bool) -> None:
         if self._plan.first_word == "VACUUM":  # its substitute yields an empty row for each page
             deque(rows, maxlen=0)
-        elif consume is None:
-            for row in rows:
-                self._account_row(row)
-                result.rows.append(row)
         elif result.columns or not is_bulk:
             consume(result.columns, self._within_row_limit(rows))
         else:  # a call for each parameter set would double the time of a bulk write
             deque(rows, maxlen=0)
 
-    def _describe(self, sql: str, parameters: Parameters, consume: RowConsumer | None, result: ExecutionResult) -> None:
+    def _describe(self, sql: str, parameters: Parameters, consume: RowConsumer, result: ExecutionResult) -> None:
         """Compile the statement for its result columns, without running it."""
         if not self._may_return_rows:
             raise self._error(apsw.SQLITE_AUTH, "cannot describe a statement without read permission on the database")
         self._authorizer.reset_compiled_write_count()
         result.columns = self._columns_now(sql, parameters)
-        if consume is not None:
-            consume(result.columns, ())
+        consume(result.columns, ())
 
     def _admit(self, sql: str) -> None:
         """Raise StatementError if the statement must be refused before SQLite compiles it.
@@ -723,11 +710,6 @@ class StatementRunner:
             if self._connection.in_transaction and not is_undone:
                 STATEMENT_SUPERVISOR.retry_on_oom(partial(self._run_internal, "ROLLBACK TO statement"))
             self._release_savepoint()
-
-    def _account_row(self, row: Row) -> None:
-        self.remaining_result_bytes -= _row_bytes(row)
-        if self.remaining_result_bytes < 0:
-            raise self.result_too_large_error()
 
     def result_too_large_error(self) -> StatementError:
         """Return the error for a result that exceeds the size limit."""

@@ -15,10 +15,10 @@ import dqlite_py
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statement_errors import StatementError, request_error
 from dqlite_py.user_sql.direct_query import run_direct_query
-from dqlite_py.user_sql.statements import StatementRunner
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster
+from tests.kit.collecting_runner import CollectingRunner
 from tests.kit.simulation.replicated import create, execute, statement
 
 SCHEMA = "SELECT type, name, sql FROM sqlite_schema"
@@ -51,7 +51,7 @@ def database(tmp_path: Path) -> Iterator[Database]:
 
 
 def run(session: apsw.Connection, sql: str) -> list[object]:
-    return StatementRunner(session, is_late=bool, max_result_bytes=1 << 20, may_write=True).run(sql).rows
+    return CollectingRunner(session, is_late=bool, may_write=True).run(sql).rows
 
 
 def write(database: Database, sql: str) -> object:
@@ -107,7 +107,7 @@ def test_no_spelling_of_a_pragma_changes_a_shared_connection(database: Database,
         run(session, "SELECT 1")
         before = settings(session)
         for (name,) in session.execute("PRAGMA pragma_list").fetchall():
-            statements = StatementRunner(session, is_late=bool, max_result_bytes=1 << 20)
+            statements = CollectingRunner(session, is_late=bool)
             with suppress(StatementError):
                 statements.run(f"PRAGMA {form.format(name)}")
             statements.reset_transaction_pragmas()

@@ -17,7 +17,7 @@ from dqlite_py.sqlite.writers import WriterConnections
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.direct_query import run_direct_query
 from dqlite_py.user_sql.programs import NeedsCallbacks, RegisteredNames, functions_in_definition
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.kit.simulation.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
@@ -83,9 +83,7 @@ def session() -> apsw.Connection:
 
 def is_affected(session: apsw.Connection, sql: str, names: RegisteredNames = NAMES, **settings: Any) -> bool:
     state, before = ConnectionState(**settings), session.total_changes()
-    runner = StatementRunner(
-        session, is_late=bool, max_result_bytes=9999, savepoints=True, state=state, registered=names
-    )
+    runner = CollectingRunner(session, is_late=bool, savepoints=True, state=state, registered=names)
     try:
         runner.run(sql)
     except NeedsCallbacks:

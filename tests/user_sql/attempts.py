@@ -6,7 +6,7 @@ from typing import Any
 
 from dqlite_py.sqlite.database import Database
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
+from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.simulation.replicated import execute
 
 KEYS_HOLD = ConnectionState(foreign_keys=True)
@@ -14,11 +14,11 @@ KEYS_HOLD = ConnectionState(foreign_keys=True)
 
 def attempt(
     database: Database, *statements: Any, late: bool = False, room: int = 1 << 20, state: ConnectionState = KEYS_HOLD
-) -> list[ExecutionResult]:
+) -> list[CollectedResult]:
     """Run statements as one request; each is a text or a tuple of text and parameters."""
 
-    def job(session: Any) -> list[ExecutionResult]:
-        running = StatementRunner(session, is_late=lambda: late, max_result_bytes=room, state=state)
+    def job(session: Any) -> list[CollectedResult]:
+        running = CollectingRunner(session, is_late=lambda: late, max_result_bytes=room, state=state)
         found = [running.run(one) if isinstance(one, str) else running.run(one[0], one[1:]) for one in statements]
         running.end()
         return found

@@ -24,7 +24,7 @@ from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext.lexer import tokenize
 from dqlite_py.sqltext.parameters import find_parameters
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 
 BUDGET_BYTES = 16 << 20
 
@@ -51,7 +51,7 @@ def test_analysis_takes_few_bytes_for_each_token(analyze: Callable[[str], object
 def test_comments_count_towards_the_size_of_a_schema() -> None:
     body = f"SELECT * FROM /* {'x' * 600_000} */ t"
     with closing(apsw.Connection(":memory:")) as connection:
-        statements = StatementRunner(connection, is_late=bool, max_result_bytes=0)
+        statements = CollectingRunner(connection, is_late=bool)
         statements.run(f"CREATE VIEW first AS {body}")
         with pytest.raises(StatementError, match=r"schema.*--sql-memory-limit"):
             statements.run(f"CREATE VIEW second AS {body}")
@@ -124,7 +124,7 @@ def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
 
         takers.add(take)
         with closing(apsw.Connection(":memory:")) as connection:
-            StatementRunner(connection, is_late=bool, max_result_bytes=0).run("SELECT missing", (), take)
+            CollectingRunner(connection, is_late=bool).run("SELECT missing", (), take)
 
     async def scene() -> None:
         with suppress(StatementError):

@@ -14,7 +14,7 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
+from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.simulation.replicated import create, execute
 from tests.user_sql.attempts import attempt
 
@@ -148,9 +148,9 @@ def test_a_statement_that_never_ran_does_not_affect_changes(database: Database) 
     attempt(database, "CREATE TABLE gone(n)", gone)
     attempt(database, "DROP TABLE gone", "INSERT INTO parent VALUES(20), (21), (22), (23)")
 
-    def job(session: Any) -> ExecutionResult:
+    def job(session: Any) -> CollectedResult:
         state = ConnectionState(changes=2)
-        running = StatementRunner(session, is_late=bool, max_result_bytes=99, state=state, continue_on_error=True)
+        running = CollectingRunner(session, is_late=bool, state=state, continue_on_error=True)
         with pytest.raises(StatementError, match="no such table"):
             running.run(gone)
         return running.run("SELECT changes()")

@@ -17,7 +17,7 @@ from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.client_functions import Kind, Registration
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
@@ -37,13 +37,13 @@ def djangos() -> Iterator[sqlite3.Connection]:
 
 
 @pytest.fixture
-def ours() -> Iterator[StatementRunner]:
+def ours() -> Iterator[CollectingRunner]:
     connection = apsw.Connection(":memory:")
-    yield StatementRunner(connection, is_late=lambda: False, max_result_bytes=64 << 20)
+    yield CollectingRunner(connection, is_late=lambda: False)
     connection.close(True)
 
 
-def compare(djangos: sqlite3.Connection, ours: StatementRunner, calls: Any) -> None:
+def compare(djangos: sqlite3.Connection, ours: CollectingRunner, calls: Any) -> None:
     for name, arguments in calls:
         marks = ", ".join("?" * len(arguments))
         sql = f"SELECT {name}({marks})"
@@ -54,7 +54,7 @@ def compare(djangos: sqlite3.Connection, ours: StatementRunner, calls: Any) -> N
         assert ours.run(sql, [arguments]).rows == expected, (name, arguments)
 
 
-def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     parts = [*DATES, *TIMES, "week_day", "iso_week_day", "iso_year"]
     compare(djangos, ours, (("django_date_extract", pair) for pair in product(parts, MOMENTS)))
     texts = [None, "no time", *MOMENTS]
@@ -64,7 +64,7 @@ def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: State
     compare(djangos, ours, (("django_time_extract", one) for one in product(TIMES, clocks)))
 
 
-def test_truncating_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_truncating_timestamps(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     texts = [None, "no time", *MOMENTS]
     for name, parts in (
         ("django_date_trunc", DATES),
@@ -77,7 +77,7 @@ def test_truncating_timestamps(djangos: sqlite3.Connection, ours: StatementRunne
         compare(djangos, ours, ((name, (text, *zone)) for text, zone in product(texts, ZONES)))
 
 
-def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     pairs = [(one, other) for one, other in product([*MOMENTS[:2], None], repeat=2)]
     compare(djangos, ours, (("django_timestamp_diff", pair) for pair in pairs))
     clocks = ["10:20:30", "23:59:59.5", None]
@@ -88,7 +88,7 @@ def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: Statement
     compare(djangos, ours, (("django_format_dtdelta", one) for one in sums))
 
 
-def test_texts_and_numbers(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_texts_and_numbers(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     for name in ("lpad", "rpad"):
         calls = product(["", "añb", None], [0, 2, 7], ["xyz", "", None])
         compare(djangos, ours, ((name, one) for one in calls))
@@ -99,14 +99,14 @@ def test_texts_and_numbers(djangos: sqlite3.Connection, ours: StatementRunner) -
     compare(djangos, ours, [("bitxor", (12, 10)), ("bitxor", (None, 1)), ("cot", (0.5,))])
 
 
-def test_regular_expressions(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_regular_expressions(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     patterns = ["^a.c$", "(?i)AÑ", "b+|x", r"\d{3}", "", None]
     texts = ["abc", "xañb", "4711", 4711, "", None]
     compare(djangos, ours, (("regexp", pair) for pair in product(patterns, texts)))
     assert ours.run("SELECT 'abc' REGEXP 'b'").rows == [(1,)]
 
 
-def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
+def test_aggregates(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     values = "WITH t(x) AS (VALUES (2), (4.5), (-1), (1e3))"
     for name in ("stddev_pop", "stddev_samp", "var_pop", "var_samp"):
         ((expected,),) = djangos.execute(f"{values} SELECT {name}(x) FROM t").fetchall()
@@ -143,7 +143,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "at most 1048576"),
     ],
 )
-def test_a_failing_function_fails_only_its_statement(ours: StatementRunner, sql: str, reason: str) -> None:
+def test_a_failing_function_fails_only_its_statement(ours: CollectingRunner, sql: str, reason: str) -> None:
     require_module("re2")
     with pytest.raises(StatementError) as caught:
         ours.run(sql)
@@ -154,7 +154,7 @@ def test_a_failing_function_fails_only_its_statement(ours: StatementRunner, sql:
 def test_a_search_ends_with_its_statement() -> None:
     require_module("re2")
     connection, searched = apsw.Connection(":memory:"), []
-    late = StatementRunner(connection, is_late=lambda: len(searched) > 3, max_result_bytes=1 << 20)
+    late = CollectingRunner(connection, is_late=lambda: len(searched) > 3)
     connection.create_scalar_function("seen", lambda text: searched.append(text) or text, 1)
     rows = "WITH t(x) AS (VALUES (1), (2), (3), (4), (5), (6)) SELECT x FROM t"
     with pytest.raises(StatementError, match="took too long"):

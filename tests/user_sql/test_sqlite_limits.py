@@ -25,7 +25,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.direct_query import run_direct_query
-from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
+from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.models import hostile_sql
 from tests.kit.simulation.replicated import create, execute, statement
 
@@ -43,20 +43,18 @@ def database(tmp_path: Path) -> Iterator[Database]:
     assert apsw.hard_heap_limit(-1) == 0
 
 
-def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> ExecutionResult:
+def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> CollectedResult:
     work = CpuDeadline(0, limit_s)
     work.start()
-    statements = StatementRunner(
-        session, is_late=work.is_expired, deadline=work, max_result_bytes=1 << 20, may_write=True
-    )
+    statements = CollectingRunner(session, is_late=work.is_expired, deadline=work, may_write=True)
     return statements.run(sql, [parameters])
 
 
-def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0) -> ExecutionResult:
+def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0) -> CollectedResult:
     (result,) = execute(database, lambda session: run(session, sql, parameters, limit_s)).results
     if isinstance(result, Exception):
         raise result
-    assert isinstance(result, ExecutionResult)
+    assert isinstance(result, CollectedResult)
     return result
 
 
@@ -92,7 +90,7 @@ def test_a_stopped_write_has_no_effect_even_if_sqlite_finishes_it(database: Data
         (execution,) = STATEMENT_SUPERVISOR.running
         execution.stop(StopReason.TIME)
 
-    def insert(session: Any) -> ExecutionResult:
+    def insert(session: Any) -> CollectedResult:
         session.create_scalar_function("stop", stop, 0)
         return run(session, "INSERT INTO late VALUES (stop())")
 
@@ -111,7 +109,7 @@ def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
 
     def job(session: Any) -> None:
         change_log.set_retention(session, 1 << 20, 1)
-        statements = StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True)
+        statements = CollectingRunner(session, is_late=bool, may_write=True)
         with pytest.raises(StatementError, match="virtual table"):
             statements.write_blob("text_data", "block", 1, 0, b"")
         assert apsw.memory_high_water(False) - apsw.memory_used() < 4 << 20
@@ -125,7 +123,7 @@ def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
 
 
 def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
-    def query() -> ExecutionResult:
+    def query() -> CollectedResult:
         return database.read(lambda session: run(session, "SELECT * FROM outer_view"))
 
     write(database, "CREATE VIEW outer_view AS SELECT 1")
@@ -160,7 +158,7 @@ def test_the_servers_statements_succeed_while_users_fill_the_heap(database: Data
                     assert read(statement(query, (size_bytes,))) == [(size_bytes,)]
             list(rows)
 
-        statements = StatementRunner(session, is_late=bool, max_result_bytes=0)
+        statements = CollectingRunner(session, is_late=bool)
         statements.run("SELECT randomblob(?)", [(BUDGET_BYTES * 15 // 16,)], meanwhile)
 
     with pytest.raises(StatementError, match=r"too much memory|a row of the result"):

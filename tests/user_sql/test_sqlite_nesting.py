@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 
 TERMS = " UNION ALL SELECT 1" * 498
 ROWS = ", (random())" * 3100
@@ -25,7 +25,7 @@ def connection() -> Iterator[apsw.Connection]:
 
 
 def run(connection: apsw.Connection, sql: str, parameters: Any = ()) -> list[Any]:
-    statements = StatementRunner(connection, is_late=bool, max_result_bytes=1 << 30)
+    statements = CollectingRunner(connection, is_late=bool)
     return statements.run(sql, [parameters]).rows
 
 

@@ -22,8 +22,8 @@ from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import hide_server_tables, rewrite_for_replication
 from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.direct_query import run_direct_query
-from dqlite_py.user_sql.statements import ExecutionResult, StatementRunner
 from dqlite_py.vfs import files as vfs_files
+from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.simulation.replicated import create, execute, image
 from tests.user_sql.attempts import attempt
 
@@ -160,7 +160,7 @@ def test_blob_writes_to_sqlite_and_server_tables_are_denied(database: Database, 
     before = image(database)
 
     def job(session: Any) -> None:
-        running = StatementRunner(session, is_late=bool, max_result_bytes=0)
+        running = CollectingRunner(session, is_late=bool)
         column = {"sqlite_sequence": "name", "F_data": "block"}.get(table, "sql")
         running.write_blob(table, column, 1, 0, b"x")
 
@@ -232,9 +232,9 @@ def test_a_write_whose_rows_are_refused_is_rolled_back_alone(database: Database,
 def test_a_refused_write_is_undone_alone_within_a_transaction(database: Database, sql: str) -> None:
     attempt(database, "CREATE TABLE t(a)")
 
-    def step(sql: str) -> ExecutionResult:
+    def step(sql: str) -> CollectedResult:
         options = {"is_late": bool, "max_result_bytes": 1000, "savepoints": True}
-        return database.run_in_transaction(lambda session: StatementRunner(session, **options).run(sql))
+        return database.run_in_transaction(lambda session: CollectingRunner(session, **options).run(sql))
 
     database.begin()
     step("INSERT INTO t VALUES (0)")
@@ -253,7 +253,7 @@ def test_a_retained_error_does_not_retain_its_snapshot(database: Database) -> No
         raise CopyRefused
 
     def look(session: Any) -> None:
-        StatementRunner(session, is_late=bool, max_result_bytes=1000).run("SELECT a FROM t", consume=fail)
+        CollectingRunner(session, is_late=bool).run("SELECT a FROM t", consume=fail)
 
     kept = []
     for _ in range(2):  # as many as there are readers
@@ -276,7 +276,7 @@ def test_rows_are_streamed_as_they_are_produced(database: Database) -> None:
             raise StopAsyncIteration
 
         with pytest.raises(StopAsyncIteration):
-            StatementRunner(session, is_late=bool, max_result_bytes=0).run(rows, consume=take)
+            CollectingRunner(session, is_late=bool).run(rows, consume=take)
         return taken
 
     assert database.read(first) == list(range(1, 101))
@@ -456,7 +456,7 @@ def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(database
 @pytest.mark.parametrize("text", ["SAVEPOINT request", "ROLLBACK TO request", "RELEASE request"])
 def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(database: Database, text: str) -> None:
     def step(session: Any) -> None:
-        StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True).run(text)
+        CollectingRunner(session, is_late=bool, savepoints=True).run(text)
 
     attempt(database, "CREATE TABLE t(a)")
     database.begin()
@@ -471,10 +471,10 @@ def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(dat
 def test_a_write_compiled_for_a_transaction_also_works_as_a_request(database: Database) -> None:
     attempt(database, "CREATE TABLE t(a)")
     insert = "INSERT INTO t VALUES (1)"
-    options = {"is_late": bool, "max_result_bytes": 0, "savepoints": True}
+    options = {"is_late": bool, "savepoints": True}
     database.begin()
     for _ in range(2):  # each inside one of the server's savepoints
-        database.run_in_transaction(lambda session: StatementRunner(session, **options).run(insert))
+        database.run_in_transaction(lambda session: CollectingRunner(session, **options).run(insert))
     database.commit()
     assert attempt(database, insert, "SELECT count(*) FROM t")[1].rows == [(3,)]
 
@@ -493,7 +493,7 @@ def test_column_names_match_the_rows_even_for_a_cached_statement(database: Datab
         return [one[0] for one in found.columns]
 
     def run(session: Any) -> list[str]:
-        running = StatementRunner(session, is_late=lambda: False, max_result_bytes=1000)
+        running = CollectingRunner(session, is_late=lambda: False)
         return [name for name, _ in running.run("SELECT * FROM t").columns]
 
     attempt(database, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)")

@@ -11,8 +11,8 @@ import pytest
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql import programs
 from dqlite_py.user_sql.authorizer import Authorizer
-from dqlite_py.user_sql.statements import StatementRunner
 from dqlite_py.user_sql.table_access import TableSet, tables_overlap, union_tables
+from tests.kit.collecting_runner import CollectingRunner
 
 SCHEMA = """
 CREATE TABLE parent(a INTEGER PRIMARY KEY, b);
@@ -57,7 +57,7 @@ def session() -> apsw.Connection:
 
 
 def run(session: apsw.Connection, sql: str) -> tuple[TableSet, TableSet]:
-    running = StatementRunner(session, is_late=bool, max_result_bytes=100_000)
+    running = CollectingRunner(session, is_late=bool)
     return running.run(sql).written_tables, running.table_access().read_tables
 
 
@@ -78,7 +78,7 @@ def test_a_query_is_explained_once_for_each_schema(session: apsw.Connection) -> 
         for schemas in (1, 2):
             for _ in range(3):
                 run(session, "SELECT t FROM log")
-                StatementRunner(session, is_late=bool, max_result_bytes=0).run("INSERT INTO log VALUES (1)")
+                CollectingRunner(session, is_late=bool).run("INSERT INTO log VALUES (1)")
             assert explained.call_count == schemas
             session.execute(f"CREATE TABLE other{schemas}(a)")
 
@@ -88,7 +88,7 @@ def test_a_query_that_is_too_long_to_cache_reads_all_tables(session: apsw.Connec
 
 
 def test_explaining_a_query_never_compiles_a_second_statement(session: apsw.Connection) -> None:
-    runner = StatementRunner(session, is_late=bool, max_result_bytes=100)
+    runner = CollectingRunner(session, is_late=bool)
     with pytest.raises(StatementError):
         runner.run("SELECT 1; PRAGMA query_only = 1", consume=lambda _, rows: (runner.table_access(), list(rows)))
     assert session.pragma("query_only") == 0
@@ -97,7 +97,7 @@ def test_explaining_a_query_never_compiles_a_second_statement(session: apsw.Conn
 def test_rows_that_a_failed_trigger_has_kept_count_as_written(session: apsw.Connection) -> None:
     session.execute("""CREATE UNIQUE INDEX once ON log(t); BEGIN;
         CREATE TRIGGER twice BEFORE INSERT ON parent BEGIN INSERT OR FAIL INTO log VALUES (1), (1); END""")
-    runner = StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True)
+    runner = CollectingRunner(session, is_late=bool, savepoints=True)
     with pytest.raises(StatementError) as failure:
         runner.run("INSERT INTO parent VALUES (1, 1)")
     assert session.execute("SELECT t FROM log").fetchall() == [(1,)]
@@ -142,7 +142,7 @@ def test_a_write_changes_only_its_write_set_and_only_queries_that_read_it(seed: 
     for _ in range(80):
         before = [(session.execute(query).fetchall(), run(session, query)[1]) for query in queries]
         write = rng.choice(WRITES).format(*rng.choices(TABLES, k=2))
-        runner = StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True)
+        runner = CollectingRunner(session, is_late=bool, savepoints=True)
         try:
             written = runner.run(write, [{"n": rng.randrange(4)}] if ":" in write else []).written_tables
         except StatementError as error:

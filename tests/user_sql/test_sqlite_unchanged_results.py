@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite.statement_errors import StatementError
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 
 Pair = tuple[apsw.Connection, apsw.Connection]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))]
@@ -25,7 +25,7 @@ def pair() -> Iterator[Pair]:
 
 
 def run(connection: apsw.Connection, sql: str, parameters: Any = ()) -> Any:
-    statements = StatementRunner(connection, is_late=bool, max_result_bytes=1 << 30)
+    statements = CollectingRunner(connection, is_late=bool)
     return statements.run(sql, [parameters])
 
 

@@ -69,7 +69,7 @@ class FakeDatabase:
         self._session.execute("BEGIN IMMEDIATE")
         if begin_request is not None:
             state = values.decode_write_connection_state(begin_request, 2 * self.entry)
-            StatementRunner(self._session, is_late=bool, max_result_bytes=0, state=state)
+            StatementRunner(self._session, is_late=bool, state=state)
 
     @property
     def open(self) -> bool:
@@ -98,7 +98,6 @@ class FakeDatabase:
         statements = StatementRunner(
             self._session,
             is_late=bool,
-            max_result_bytes=0,
             savepoints=True,
             state=values.decode_connection_state(request.connection) if request.HasField("connection") else None,
         )
@@ -110,7 +109,7 @@ class FakeDatabase:
 
     def end(self) -> None:
         """Raise StatementError if a deferred foreign key constraint is violated."""
-        StatementRunner(self._session, is_late=bool, max_result_bytes=0).end()
+        StatementRunner(self._session, is_late=bool).end()
 
     def query(self, request: sql_pb2.QueryRequest) -> list[sql_pb2.QueryResponse]:
         """Run a read-only statement on one snapshot, and return its rows in chunks."""
@@ -177,7 +176,7 @@ def _rows(
             values.encode_row_into(chunks[-1].rows.add(), row)
 
     state = values.decode_connection_state(connection)
-    statements = StatementRunner(session, is_late=bool, max_result_bytes=1 << 30, state=state)
+    statements = StatementRunner(session, is_late=bool, state=state)
     result = statements.run(statement.sql, values.decode_parameters(statement), take)
     chunks[0].columns.extend(values.encode_columns(result.columns))
     return chunks

@@ -17,7 +17,7 @@ from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.statements import StatementRunner
+from tests.kit.collecting_runner import CollectingRunner
 from tests.sql.changes.feed_copy import apply_changes
 
 
@@ -33,11 +33,9 @@ class LoggingWriter:
         self.at = found[1]
         self.state: ConnectionState | None = None
 
-    def statements(self, **more: Any) -> StatementRunner:
+    def statements(self, **more: Any) -> CollectingRunner:
         state, self.state = self.state, None
-        return StatementRunner(
-            self.connection, is_late=bool, max_result_bytes=1 << 20, state=state, may_write=True, **more
-        )
+        return CollectingRunner(self.connection, is_late=bool, state=state, may_write=True, **more)
 
     def request(self, *texts: str, runs: Any = ()) -> None:
         """Run statements atomically, as one request."""
