@@ -40,15 +40,6 @@ class ParameterNumbering:
         self.count = max(self.count, number)
         return number
 
-    def add_all(self, variables: list[str]) -> list[int]:
-        """Register all parameters of a statement, and return the number that SQLite gives each."""
-        if "?" in "".join(variables):
-            return [self.add(variable) for variable in variables]
-        self.names = dict(enumerate(dict.fromkeys(variables), 1))
-        self._numbers = dict(zip(self.names.values(), self.names, strict=True))
-        self.count = len(self.names)
-        return list(map(self._numbers.__getitem__, variables))
-
 
 class Parameters(NamedTuple):
     """The parameters of a statement. ``?32766`` alone makes a long list, so only the names are stored."""
