@@ -45,6 +45,7 @@ from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.vfs.file_header import (
     DATABASE_HEADER_BYTES,
+    SQLITE_MAGIC,
     empty_database_image,
     enforces_foreign_keys,
     page_count_from_header,
@@ -60,7 +61,6 @@ PAGE_BYTES: Final = 4096
 _MANIFEST_BYTES_MAX: Final = 16 << 20
 _CHUNK_BYTES: Final = 1 << 20
 _COMPRESSION_LEVEL: Final = 1  # higher zlib levels take twice as long to save a few percent
-SQLITE_MAGIC: Final = b"SQLite format 3\0"
 _BOLT_MAGIC: Final = b"\xed\xda\x0c\xed"  # of etcd's own snapshot files
 _BOLT_MAGIC_OFFSET: Final = 16
 # Covers every magic number, and the first random bytes of an age file.

@@ -32,6 +32,7 @@ from dqlite_py.transfer.keyspace import (
     WarningCallback,
     change_from_key_value,
 )
+from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 _REVISION: Final = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
@@ -127,8 +128,8 @@ def open_snapshot(path: str, name: str = "", *, skip_hash_check: bool = False) -
     """
     name = name or path
     with _open(path, name) as file:
-        head = file.read(len(snapshot_file.SQLITE_MAGIC))
-        if head == snapshot_file.SQLITE_MAGIC:
+        head = file.read(len(SQLITE_MAGIC))
+        if head == SQLITE_MAGIC:
             remedy = (
                 "if it is k3s's state.db, use `dqlite-py import kine`"
                 if name == path

@@ -35,14 +35,13 @@ from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.btrees import BTree, Connection, SchemaRow
 from dqlite_py.user_sql.connection_limits import schema_text_bytes
 from dqlite_py.user_sql.reserved_names import ReservedNames
-from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
+from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, SQLITE_MAGIC, page_count_from_header
 
 SQLITE_BUSY: Final = apsw.SQLITE_BUSY
 UPLOAD_FILE: Final = "upload"  # the file that the caller provides
 PREPARED_FILE: Final = "prepared"  # the file that ``prepare`` builds from it
 
 # Fields of the database header. Source: SQLite database file format, section 1.3.
-_MAGIC: Final = b"SQLite format 3\0"
 _PAGE_SIZE, _JOURNAL_FORMAT, _CHANGE_COUNTER = slice(16, 18), slice(18, 20), slice(24, 28)
 _SCHEMA_FORMAT, _USER_VERSION, _APPLICATION_ID = slice(44, 48), slice(60, 64), slice(68, 72)
 _COUNT_VALID_FOR: Final = slice(92, 96)
@@ -180,7 +179,7 @@ class RestoreImage:
                 return b""
             stored = int.from_bytes(header[_PAGE_SIZE], "big")
             page_size = 65536 if stored == 1 else stored
-            if not header.startswith(_MAGIC) or page_size not in PAGE_SIZES:
+            if not header.startswith(SQLITE_MAGIC) or page_size not in PAGE_SIZES:
                 raise restore_error(apsw.SQLITE_NOTADB, "it is not a SQLite database")
             page_count = page_count_from_header(header)
             if not page_count or header[_CHANGE_COUNTER] != header[_COUNT_VALID_FOR]:

@@ -8,7 +8,7 @@ from dqlite_py.errors import StartRefused
 
 DATABASE_HEADER_BYTES = 100
 PAGE_SIZES = tuple(512 << shift for shift in range(8))
-_MAGIC = b"SQLite format 3\0"
+SQLITE_MAGIC = b"SQLite format 3\0"
 _WAL_FORMAT = 2
 _LEAF_TABLE = 0x0D
 # Values of the header's incremental vacuum field, which also stores the foreign key default. SQLite
@@ -29,7 +29,7 @@ def empty_database_image(page_size: int, *, foreign_keys: bool = False) -> bytes
     if page_size not in PAGE_SIZES:
         raise StartRefused(reason=f"page size {page_size} is not a power of two in 512..65536")
     page = bytearray(page_size)
-    page[:16] = _MAGIC
+    page[:16] = SQLITE_MAGIC
     stored_size = 1 if page_size == 65536 else page_size
     struct.pack_into(">HBBBBBB", page, 16, stored_size, _WAL_FORMAT, _WAL_FORMAT, 0, 64, 32, 32)
     change_counter, page_count = 1, 1
@@ -53,7 +53,7 @@ def page_size_from_header(first_bytes: bytes) -> int | None:
 
     ``first_bytes`` are the first 100 bytes of the file.
     """
-    if len(first_bytes) < DATABASE_HEADER_BYTES or not first_bytes.startswith(_MAGIC):
+    if len(first_bytes) < DATABASE_HEADER_BYTES or not first_bytes.startswith(SQLITE_MAGIC):
         return None
     if first_bytes[18] != _WAL_FORMAT or first_bytes[19] != _WAL_FORMAT:
         return None

@@ -41,9 +41,9 @@ from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT, SQLITE_FULL,
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext import inserts
 from dqlite_py.user_sql.authorizer import MAX_STATEMENT_BYTES
+from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 MAX_CONCURRENT_DUMP_LOADS: Final = 6  # each takes up to 15 MiB, plus its long statements
-SQLITE_MAGIC: Final = b"SQLite format 3\0"
 GZIP_MAGIC: Final = b"\x1f\x8b"
 NOT_A_FILE_MESSAGE: Final = "the body is not a SQLite database file: send a SQL dump to /db/load instead"
 EMPTY_BODY_MESSAGE: Final = "the body has no statements: send a SQL dump or a SQLite database file"

@@ -12,13 +12,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from dqlite_py.cli.installer.layout import INSTALLING_VARIABLE, Layout, Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, delete, execute
-
-_SQLITE_MAGIC: Final = b"SQLite format 3"
+from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 
 def snapshot_copy(layout: Layout) -> Path:
@@ -77,5 +75,5 @@ def foreign_format(path: str) -> str:
     from dqlite_py.transfer.etcd_file import is_snapshot  # it needs installed packages
 
     with open(path, "rb") as file:
-        is_sqlite = file.read(len(_SQLITE_MAGIC)) == _SQLITE_MAGIC
+        is_sqlite = file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
     return "kine" if is_sqlite else "etcd" if is_snapshot(path) else ""

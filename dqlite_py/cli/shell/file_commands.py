@@ -14,7 +14,6 @@ from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
-from dqlite_py.cli.shell.text_input import SQLITE_MAGIC
 from dqlite_py.client import Error
 from dqlite_py.session import admin, backup
 from dqlite_py.session import dump as dumps
@@ -22,6 +21,7 @@ from dqlite_py.session.transport import run_blocking
 from dqlite_py.sqltext import quote_identifier
 from dqlite_py.system.disk import atomic_write
 from dqlite_py.system.escaping import escape_controls
+from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 TABLES_QUERY = """
     SELECT name FROM pragma_table_list WHERE schema = 'main' AND type <> 'shadow'

@@ -15,8 +15,9 @@ from typing import BinaryIO, Final, TextIO
 
 import click
 
+from dqlite_py.vfs.file_header import SQLITE_MAGIC
+
 READ_BYTES: Final = 64 << 10
-SQLITE_MAGIC: Final = b"SQLite format 3"
 WORKBOOK_MAGICS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, and of .xls
 UTF_8: Final = "utf-8-sig"  # with or without a byte order mark
 WINDOWS_1252: Final = "cp1252"
