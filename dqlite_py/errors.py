@@ -223,6 +223,11 @@ class PeerFailed(OutcomeUnknown):
     MESSAGE = "the request failed on another member: {detail}"
     detail: str
 
+    @property
+    def is_unknown_call(self) -> bool:
+        """Whether the member has no handler for the call. Members of every release report that in these words."""
+        return self.detail.startswith("unknown call ")
+
 
 class SnapshotDamaged(OutcomeUnknown):
     """A snapshot for another member failed a checksum, at its source or in transit.

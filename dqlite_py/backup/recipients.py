@@ -117,7 +117,7 @@ class ClusterRecipients:
         try:
             reported = _decode(await self._replica.call_member(member_id, RECIPIENTS_PEER_CALL, b"", CALL_TIMEOUT_S))
         except (OutcomeUnknown, RequestRefused) as error:
-            if not (isinstance(error, PeerFailed) and error.detail.startswith("unknown call ")):
+            if not (isinstance(error, PeerFailed) and error.is_unknown_call):
                 return
             reported = {}  # the member makes no backups, or runs a release before 0.4.0
         self._responded.add(member_id)

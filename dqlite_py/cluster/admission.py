@@ -280,7 +280,7 @@ class JoinService:
         try:
             data = await self._replica.call_leader(method, payload, ADMIT_TIMEOUT_S)
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
-            if request.is_read_replica and isinstance(error, errors.PeerFailed) and "unknown call" in error.detail:
+            if request.is_read_replica and isinstance(error, errors.PeerFailed) and error.is_unknown_call:
                 return self._rejection(join_protocol.READ_REPLICAS_UNSUPPORTED, retry=False)
             if isinstance(error, errors.OutcomeUnknown):
                 # A retry is safe, because admission is idempotent.

@@ -33,8 +33,9 @@ def test_a_replica_reports_its_status_and_refuses_impossible_transfers(tmp_path:
         assert replica.is_leader
         with pytest.raises(BadLeaderTransferee):
             await replica.transfer_leadership(12345)
-        with pytest.raises(PeerFailed, match="unknown call"):
+        with pytest.raises(PeerFailed, match="unknown call") as refused:
             replica._components.router.serve(2, "no.such.call", b"")
+        assert refused.value.is_unknown_call
         await cluster.stop()
         with pytest.raises(NoLeader):
             replica.read_inline(lambda _: None)
