@@ -27,7 +27,7 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE
-from dqlite_py.http.h2 import frames
+from dqlite_py.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     NO_CONNECTION_REASON,
@@ -79,7 +79,7 @@ ADVICE_BY_ERROR: Final = {
 }
 
 
-MAX_VERSION_PAGE_BYTES: Final = 1 << 16
+MAX_REPLY_BYTES: Final = 1 << 16
 DEFAULT_METRICS_PORT: Final = 2381  # the default of --listen-metrics-urls
 NO_RESPONSE_TEXT: Final = "the server accepts connections but does not respond"
 CLIENT_PORT_ADVICE: Final = "use the client port (--listen-client-urls, 2379 by default)"
@@ -171,7 +171,8 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     except OSError as error:
         return FailureDiagnosis(f"{NO_CONNECTION_REASON} ({error.strerror or 'timed out'})")
     try:
-        return _diagnose_tls(target) if _speaks_tls(target) else _diagnose_plaintext(target)
+        has_tls = _speaks(replace(target, tls=None), PortProtocol.TLS)
+        return _diagnose_tls(target) if has_tls else _diagnose_plaintext(target)
     except TimeoutError:
         return FailureDiagnosis(
             NO_RESPONSE_TEXT, f"try another server with --endpoints, and make sure to {CLIENT_PORT_ADVICE}"
@@ -235,9 +236,8 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     diagnosis that says which. The diagnosis is empty if the port speaks HTTP/2, as a client port
     does.
     """
-    with _opened(target, verify=False, protocol="h2") as stream:
-        if _speaks_http2(stream):
-            return FailureDiagnosis()
+    if _speaks(target, PortProtocol.HTTP2):
+        return FailureDiagnosis()
     with _opened(target, verify=False) as stream:
         page = _fetch_version_page(stream)
     if page is None and _is_peer_port(target):
@@ -259,13 +259,8 @@ def _is_peer_port(target: ServerTarget) -> bool:
 
     A peer port that requires a client certificate is not detected.
     """
-    # Imported lazily: loads the driver.
-    from dqlite_py.client.grpc_transport import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
-
-    with suppress(OSError, UntrustedServer), _opened(target, verify=False) as stream:
-        stream.sendall(PEER_HANDSHAKE_PROBE)
-        with stream.makefile("rb") as response:
-            return response.read(4 + len(PEER_REJECTION_PREFIX)).endswith(PEER_REJECTION_PREFIX)
+    with suppress(OSError, UntrustedServer):
+        return _speaks(target, PortProtocol.PEER)
     return False
 
 
@@ -320,36 +315,16 @@ def _opened(target: ServerTarget, *, verify: bool, protocol: str = "http/1.1") -
             yield stream
 
 
-def _speaks_http2(stream: socket.socket) -> bool:
-    """Return whether the server speaks HTTP/2, which it shows by sending a SETTINGS frame first.
-
-    Source: RFC 9113 section 3.4.
-    """
-    try:
-        stream.sendall(frames.PREFACE + frames.encode_frame(frames.SETTINGS, 0, 0))
-        with stream.makefile("rb") as response:
-            return response.read(frames.FRAME_HEADER_BYTES)[3:4] == bytes([frames.SETTINGS])
-    except TimeoutError:
-        raise
-    except OSError:
-        return False
-
-
-def _speaks_tls(target: ServerTarget) -> bool:
-    """Return whether the listener responds to a TLS handshake, even if with an alert."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    with _connect(target) as raw:
+def _speaks(target: ServerTarget, protocol: PortProtocol) -> bool:
+    """Probe whether the port speaks ``protocol``. Raises like ``_opened``, or TimeoutError if it is silent."""
+    with _opened(target, verify=False, protocol="h2" if protocol is PortProtocol.HTTP2 else "http/1.1") as stream:
         try:
-            context.wrap_socket(raw, server_hostname=_host(target)).close()
-        except ssl.SSLError as error:
-            return "ALERT" in (error.reason or "")
+            stream.sendall(greeting_for(protocol, _host(target)))
+            return protocol_of_reply(stream.recv(MAX_REPLY_BYTES)) is protocol
         except TimeoutError:
             raise
         except OSError:
             return False
-    return True
 
 
 def _certificate(stream: socket.socket) -> CertificateInfo:
@@ -369,7 +344,7 @@ def _fetch_version_page(stream: socket.socket) -> dict[str, Any] | None:
     connection.sock = stream
     try:
         connection.request("GET", "/version", headers={"connection": "close"})
-        page = json.loads(connection.getresponse().read(MAX_VERSION_PAGE_BYTES))
+        page = json.loads(connection.getresponse().read(MAX_REPLY_BYTES))
     except (http.client.HTTPException, ConnectionError):
         return None
     except ValueError:

@@ -15,10 +15,10 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from dqlite_py.client.sockets import ClientSocket, Dialer
-from dqlite_py.http.grpc.client import CLIENT_PREFACE, HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
+from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.http.h2 import frames
 from dqlite_py.session import forks
+from dqlite_py.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
 from dqlite_py.session.server_errors import connect_failure_prefix
 from dqlite_py.session.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
 
@@ -35,16 +35,11 @@ CLIENT_PORT_HINT = "or use the client port (default 2379) if this is the peer po
 NO_TLS_MESSAGE = f"the server does not use TLS on this port: connect without tls=true, {CLIENT_PORT_HINT}"
 TLS_REQUIRED_MESSAGE = "the server requires TLS: connect with cafile=FILE, or with tls=true if the system trusts its CA"
 PEER_PORT_MESSAGE = "this is the server's peer port: use its client port (default 2379)"
-# A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
-PEER_HANDSHAKE_PROBE = b"\0\0\0\x4a\x99\xaedqlite-py peer" + bytes(5)
-PEER_HANDSHAKE_PROBE += b"\xc4\x20" + bytes(32) + b"\xc4\x10" + bytes(16) + b"\0"
-PEER_REJECTION_PREFIX = b"\x92\xa8rejected"
 # TLS errors of a server that is stopping or overloaded. All others indicate wrong settings.
 TRANSIENT_TLS_REASONS = {"APPLICATION_DATA_AFTER_CLOSE_NOTIFY", "TLSV1_ALERT_INTERNAL_ERROR"}
 # OpenSSL's X509_V_ERR codes.
 NAME_MISMATCH_CODES = {62, 64}  # HOSTNAME_MISMATCH, IP_ADDRESS_MISMATCH
 VALIDITY_PERIOD_CODES = {9, 10}  # CERT_NOT_YET_VALID, CERT_HAS_EXPIRED
-TLS_RECORD_TYPES = {b"\x15", b"\x16"}  # an alert, a handshake
 
 
 class TransportTimeouts(NamedTuple):
@@ -424,9 +419,10 @@ class GrpcTransport:
             if not self._diagnoses:
                 raise CallFailed("UNAVAILABLE", f"{text}{_plain_reason(error)}", was_not_sent=True) from None
             hung_up = isinstance(error, DISCONNECT_ERRORS) or str(error) == HUNG_UP_MESSAGE
-            tls_mismatch = hung_up and await self._has_tls_mismatch()
+            opposite = PortProtocol.HTTP2 if self._secure else PortProtocol.TLS
+            tls_mismatch = hung_up and await self._speaks(opposite, plain=True)
             is_peer_port = hung_up and not tls_mismatch
-            is_peer_port = is_peer_port and await self._is_peer_port(plain=sock is None)
+            is_peer_port = is_peer_port and await self._speaks(PortProtocol.PEER, plain=sock is None)
             if tls_mismatch:
                 text += NO_TLS_MESSAGE if self._secure else TLS_REQUIRED_MESSAGE
             elif is_peer_port:
@@ -440,37 +436,19 @@ class GrpcTransport:
             raise CallFailed("UNAVAILABLE", text, was_not_sent=True, is_permanent=is_permanent) from None
         return sock, exchange
 
-    async def _has_tls_mismatch(self) -> bool:
-        """Return whether the server uses TLS while this client does not, or the reverse.
+    async def _speaks(self, protocol: PortProtocol, *, plain: bool) -> bool:
+        """Probe on a new connection whether the server's port speaks ``protocol``.
 
-        This is called after the server has closed a connection, and probes it with the opposite
-        setting. A closed connection alone proves nothing, because a proxy in front of a starting
-        server closes connections too.
+        A closed connection alone proves nothing, because a proxy in front of a starting server
+        closes connections too.
         """
-        greeting = CLIENT_PREFACE if self._secure else _tls_client_hello()
-        reply = await self._probe(greeting, plain=True)
-        if self._secure:
-            return reply[3:4] == bytes((frames.SETTINGS,))
-        return reply[:1] in TLS_RECORD_TYPES
-
-    async def _is_peer_port(self, *, plain: bool) -> bool:
-        """Return whether the address is a server's port for other cluster members instead of its
-        client port.
-
-        The check sends the handshake that members use.
-        """
-        reply = await self._probe(PEER_HANDSHAKE_PROBE, plain=plain)
-        return reply[4:].startswith(PEER_REJECTION_PREFIX)
-
-    async def _probe(self, greeting: bytes, *, plain: bool) -> bytes:
-        """Send ``greeting`` on a new connection and return the first reply; empty on failure."""
         sock = None
         try:
             sock = await self._dial(self._address, PROBE_TIMEOUT_S, plain=plain)
-            sock.write(greeting)
-            return await sock.read(PROBE_TIMEOUT_S)
+            sock.write(greeting_for(protocol))
+            return protocol_of_reply(await sock.read(PROBE_TIMEOUT_S)) is protocol
         except OSError:
-            return b""
+            return False
         finally:
             if sock is not None:
                 sock.close()
@@ -493,16 +471,6 @@ async def _is_reusable(sock: ClientSocket, exchange: GrpcClientConnection) -> bo
             return isinstance(error, TimeoutError)
         exchange.feed(data)
     return False
-
-
-def _tls_client_hello() -> bytes:
-    """Return a TLS ClientHello without a server name."""
-    greeting = ssl.MemoryBIO()
-    context = ssl.create_default_context()
-    context.check_hostname = False
-    with suppress(ssl.SSLWantReadError):
-        context.wrap_bio(ssl.MemoryBIO(), greeting).do_handshake()
-    return greeting.read()
 
 
 def _describe_connect_error(error: OSError | ValueError, hung_up: bool, *, secure: bool, in_handshake: bool) -> str:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client.grpc_transport import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 from dqlite_py.errors import AuthenticationFailed
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, ConnectionEpoch, Handshaker
+from dqlite_py.session.port_probe import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import CLUSTER_ID, SECRET, SimMember, address, heartbeat, running, until
 from tests.kit.simulation.network import SimNetwork, SimStream
