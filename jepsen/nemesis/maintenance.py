@@ -11,31 +11,50 @@ from jepsen.nodes.process import NodeProcess
 
 
 class AddressChange(Nemesis):
-    """Kills one member or all, and restarts them with new peer addresses.
+    """Kills one member or all, and restarts them with new peer ports.
 
-    If all members have moved, none knows a valid address of another, so each gets the new list
-    through ``--initial-cluster``.
+    Members cannot discover a new port. A member that may know no valid address of another therefore
+    gets the current list through ``--initial-cluster``, as the manual prescribes.
     """
 
     name = "moved"
+    _needs_list = False
 
     def start(self) -> Any:
-        nodes = self.cluster.nodes
-        chosen = nodes if self.random.random() < 0.3 else [self.random.choice(nodes)]
-        for node in chosen:
+        (move,) = self.random.choices((self.move_one, self.move_all, self.move_all_with_one_late), (5, 3, 2))
+        return move()
+
+    def move_one(self) -> Any:
+        """Move one member, which must return without help unless an earlier move is unfinished."""
+        self._needs_list = not self.cluster.knows_peer_urls()
+        return self._move([self.random.choice(self.cluster.nodes)])
+
+    def move_all(self) -> Any:
+        """Move all members, each of which gets the list."""
+        self._needs_list = True
+        return self._move(self.cluster.nodes)
+
+    def move_all_with_one_late(self) -> Any:
+        """Move all members. Only the last to start gets the list, and the others must learn it from that one."""
+        moved, late = self.move_all(), self.random.choice(self.cluster.servers)
+        for node in self.cluster.nodes:
+            if node is not late:
+                node.start(wait=False)
+        return {"moved": moved, "late": late.name}
+
+    def _move(self, nodes: list[NodeProcess]) -> list[str]:
+        for node in nodes:
             node.kill()
             self.cluster.move(node)
-        return names(chosen)
+        return names(nodes)
 
     def stop(self) -> Any:
-        nodes = self.cluster.nodes
-        down = [node for node in nodes if not node.running]
-        cluster_flag = f"--initial-cluster={self.cluster.peer_list()}"
+        down = [node for node in self.cluster.nodes if not node.running]
         for node in down:
-            if len(down) == len(nodes):
-                node.address_flags = (*node.address_flags, cluster_flag)
+            if self._needs_list:
+                node.address_flags = (*node.address_flags, f"--initial-cluster={self.cluster.peer_list()}")
             node.start(wait=False)
-        return names(down)
+        return {"started": names(down), "with_list": self._needs_list}
 
 
 class RollingUpgrade(Nemesis):

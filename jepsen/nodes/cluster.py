@@ -349,6 +349,15 @@ class Cluster:
             f"--initial-advertise-peer-urls={node.address.peer_url}",
         )
 
+    def knows_peer_urls(self) -> bool:
+        """Return whether every server responds, and lists the current peer URL of every member."""
+        current = {node.address.peer_url for node in self.nodes}
+        try:
+            lists = [node.client.call(rpc.MemberListRequest(), STATUS_TIMEOUT_S).members for node in self.servers]
+        except RpcFailed:
+            return False
+        return all(current <= {url for member in members for url in member.peerURLs} for members in lists)
+
     def peer_list(self) -> str:
         """Return the peer URLs of the members in the format of ``--initial-cluster``."""
         return initial_cluster([node.address for node in self.nodes])

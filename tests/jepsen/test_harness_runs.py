@@ -11,6 +11,7 @@ import pytest
 from jepsen import run
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation, pair_events, read_history
+from jepsen.nemesis.maintenance import AddressChange
 from jepsen.run import Options, execute
 from jepsen.workloads.alchemy_bank import AlchemyBank
 from jepsen.workloads.driver_append import DriverAppends
@@ -107,3 +108,20 @@ def test_a_short_run_from_the_aged_state_is_valid(tmp_path: Path) -> None:
     assert not outcome["age"]["second_copy_fits"]
     assert outcome["operations"]["ok"] > 20
     assert len(results["convergence"]["stats"]["compared"]) == 4
+
+
+def overlap_single_moves(nemesis: AddressChange) -> None:
+    """Move members faster than they start, as happens on a busy machine."""
+    moved = set(nemesis.move_one())
+    while moved != set(nemesis.cluster.names):
+        nemesis.stop()
+        moved.update(nemesis.move_one())
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("move", [overlap_single_moves, AddressChange.move_all_with_one_late])
+def test_members_that_know_no_valid_address_recover(move, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AddressChange, "start", move)
+    outcome = execute(Options("register", "moved", time_limit_s=FEW_SECONDS, report=False, directory=tmp_path / "run"))
+    assert outcome["verdict"] == "valid", (outcome["results"], outcome["errors"], outcome["crashes"])
+    assert outcome["availability"]["faults"] >= 1
