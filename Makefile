@@ -12,6 +12,7 @@ LONG := $(VENV)/.long-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
+WITH_TRANSCRIPTS := RAFT_TESTDATA="$$(sh .ci/raft-testdata)"
 
 .PHONY: help venv libraries demo docs check test test-all release-check lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen noisy proto pins bench bench-sql profile diff dist packages release clean
 
@@ -104,7 +105,7 @@ test-all: $(LIBRARIES)
 	$(BIN)/python -m tests.run $(TEST_OPTIONS)
 
 release-check: $(LONG)
-	set -f; $(BIN)/python -m tests.run.release $(CHECKS)
+	set -f; $(WITH_TRANSCRIPTS) $(BIN)/python -m tests.run.release $(CHECKS)
 
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
@@ -137,7 +138,7 @@ pins: $(RUNTIME)
 	$(BIN)/python deploy/pin_requirements.py $(PINS)
 
 mutants: $(DEV)
-	$(BIN)/python -m tests.mutants
+	$(WITH_TRANSCRIPTS) $(BIN)/python -m tests.mutants
 
 surface: $(DEV)
 	$(BIN)/python -m tests.surface
@@ -162,7 +163,7 @@ lint: $(DEV)
 	$(BIN)/python proto/generate.py --check
 
 transcripts: $(DEV)
-	$(BIN)/python -m pytest --allowed-skips=/dev/null tests/raft/test_raft_transcripts.py
+	$(WITH_TRANSCRIPTS) $(BIN)/python -m pytest --allowed-skips=/dev/null tests/raft/test_raft_transcripts.py
 
 sim: $(DEV)
 	$(BIN)/python -m tests.simulation $(SIM)

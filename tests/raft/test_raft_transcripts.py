@@ -1,7 +1,6 @@
 """Replay recorded transcripts of etcd-io/raft verbatim, one test a file.
 
-The files are looked for in ``../shared/raft-transcripts`` beside the project, or in the checkout
-of etcd-io/raft that RAFT_TESTDATA names.
+The files are in the source of etcd-io/raft, which RAFT_TESTDATA names.
 """
 
 from __future__ import annotations
@@ -26,20 +25,12 @@ from tests.kit.requirements import unavailable
 from tests.raft.datadriven import Directive, parse
 from tests.raft.environment import Environment, parse_changes
 
-_PROJECT = Path(__file__).resolve().parents[2]
-_HINT = "clone https://github.com/etcd-io/raft and set RAFT_TESTDATA to its directory"
+_HINT = "run `make transcripts` with Go installed, or set RAFT_TESTDATA to a checkout of etcd-io/raft"
 
 
-def _folder(part: str) -> Path:
-    checkout = os.environ.get("RAFT_TESTDATA")
-    if checkout:
-        root = Path(checkout)
-        return root / "testdata" if part == "interaction" else root / part / "testdata"
-    return _PROJECT.parent / "shared" / "raft-transcripts" / part
-
-
-def _files(part: str) -> list[object]:
-    found = sorted(_folder(part).glob("*.txt")) if _folder(part).is_dir() else []
+def _files(package: str) -> list[object]:
+    source = os.environ.get("RAFT_TESTDATA")
+    found = sorted(Path(source, package, "testdata").glob("*.txt")) if source else []
     if not found:
         missing = pytest.mark.requires(unavailable("raft-transcripts", _HINT))
         return [pytest.param(None, marks=missing, id="absent")]
@@ -60,7 +51,7 @@ def _replay(path: Path, handle: Callable[[Directive], str]) -> None:
         pytest.fail("\n".join([where, *diff]), pytrace=False)
 
 
-@pytest.mark.parametrize("path", _files("interaction"))
+@pytest.mark.parametrize("path", _files("."))
 def test_interaction(path: Path) -> None:
     _replay(path, Environment().handle)
 
