@@ -17,13 +17,16 @@ def url() -> str:
 
 
 def node(directory: Path, name: str = "n1", **more: Any) -> dqlite_py.Node:
-    """Return a member with short timeouts that is not started yet; ``more`` are arguments of Node."""
+    """Return a member that is not started yet; ``more`` are arguments of Node.
+
+    The election timeout is not set, because only the default grows on a busy machine.
+    """
     return dqlite_py.Node(
         str(directory / name),
         name=name,
         listen_client_urls=url(),
         listen_peer_urls=url(),
         token="secret",
-        flags={"heartbeat-interval": 50, "election-timeout": 500, **more.pop("flags", {})},
+        flags={"heartbeat-interval": 50, **more.pop("flags", {})},
         **more,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import os
 import signal
 import sys
@@ -55,6 +56,16 @@ def pytest_collection_finish() -> None:
 def may_build(request: pytest.FixtureRequest) -> bool:
     """Whether programs that are not in the cache are built."""
     return bool(request.config.getoption("--long"))
+
+
+@pytest.fixture
+def relaxed_query_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from moving a short query to the code path for long ones.
+
+    This affects the members in this process. An endless query on an embedded member is not stopped.
+    """
+    monkeypatch.setattr("dqlite_py.sql.unary_query.MAX_SHORT_CPU_S", 1.0)
+    monkeypatch.setattr("dqlite_py.sqlite.readers.MAX_SINGLE_STATEMENT_S", math.inf)
 
 
 @pytest.fixture(autouse=True)

@@ -51,9 +51,10 @@ def rows_in(path: str, name: str, query: str) -> list[tuple[object, ...]]:
     ("size", "release"),
     [(1, ""), *(pytest.param(*case, marks=LONG) for case in ((3, ""), (1, FIRST), (1, SECOND), (1, THIRD)))],
 )
-def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(tmp_path: Path, size: int, release: str) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(
+    tmp_path: Path, size: int, release: str, seed: int
+) -> None:
     rng, path = random.Random(seed), str(tmp_path / "offline.zip")
     product = released_server(release) if release else Dqlite()
     with Cluster(product, size, options=Options(extra=("--snapshot-count=20",))) as cluster:
@@ -90,11 +91,10 @@ def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(tmp_path: Path, s
         pytest.param(3, "kill", SECOND, marks=LONG),
     ],
 )
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_the_snapshot_of_every_member_has_the_writes_that_it_served(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], size: int, stop: str, release: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], size: int, stop: str, release: str, seed: int
 ) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
     rng = random.Random(seed)
     values = [rng.randbytes(rng.randrange(1, 9000)) for _ in range(rng.randrange(1, 25))]
     with Cluster(released_server(release) if release else Dqlite(), size) as cluster:

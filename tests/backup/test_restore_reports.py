@@ -132,9 +132,8 @@ def test_a_rollback_that_disables_authentication_says_so() -> None:
 
 
 @pytest.mark.process
-def test_the_keyspace_of_a_killed_member_is_read_up_to_the_end_of_its_log() -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_the_keyspace_of_a_killed_member_is_read_up_to_the_end_of_its_log(seed: int) -> None:
     rng, written = random.Random(seed), list[tuple[bytes, bytes]]()
     with Cluster(size=1, options=Options(extra=("--snapshot-count=20",))) as cluster:
         (member,) = cluster.start().members
@@ -153,8 +152,8 @@ def test_the_keyspace_of_a_killed_member_is_read_up_to_the_end_of_its_log() -> N
 
 
 @pytest.mark.process
-def test_damage_in_the_replaced_keyspace_never_prevents_a_report(capsys: pytest.CaptureFixture[str]) -> None:
-    seed = random.randrange(1 << 32)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_damage_in_the_replaced_keyspace_never_prevents_a_report(capsys: pytest.CaptureFixture[str], seed: int) -> None:
     rng = random.Random(seed)
     with Cluster(size=1, options=Options(extra=("--snapshot-count=20",))) as cluster:
         (member,) = cluster.start().members

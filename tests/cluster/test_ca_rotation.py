@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -341,10 +340,9 @@ def test_steps_in_any_order_and_with_interruptions_complete_a_rotation(tmp_path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("offset", range(4))
-def test_a_rotation_survives_killed_members_and_interruptions(tmp_path: Path, offset: int) -> None:
-    seed = int(os.environ.get("ROTATION_SEED") or time.time()) + offset
-    check_random_rotation(tmp_path, seed, servers=2 + offset % 2, restart_share=0.15)
+@pytest.mark.parametrize("seed", range(4))
+def test_a_rotation_survives_killed_members_and_interruptions(tmp_path: Path, seed: int) -> None:
+    check_random_rotation(tmp_path, seed, servers=2 + seed % 2, restart_share=0.15)
 
 
 @pytest.mark.long

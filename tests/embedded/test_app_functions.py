@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sqlite3
 from array import array
 from collections.abc import Iterator
@@ -14,7 +13,6 @@ import pytest
 
 import dqlite_py
 from dqlite_py.session.session import Session
-from dqlite_py.sqlite import readers
 from harness.processes import addresses
 from harness.products import TOKEN
 
@@ -118,11 +116,8 @@ def test_functions_may_return_any_contiguous_buffer(connection: Any) -> None:
         connection.execute("SELECT gaps()").fetchone()
 
 
-def test_an_oversized_result_with_python_functions_raises_data_error(
-    node: dqlite_py.Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A query that exceeds this wall-clock limit runs again with callbacks, which stream a result of any size.
-    monkeypatch.setattr(readers, "MAX_SINGLE_STATEMENT_S", math.inf)
+@pytest.mark.usefixtures("relaxed_query_timers")
+def test_an_oversized_result_with_python_functions_raises_data_error(node: dqlite_py.Node) -> None:
     numbers = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 300000)"
     with closing(node.connect("app", create=True)) as own:
         own.create_function("same", 1, lambda value: value)

@@ -6,9 +6,10 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import wraps
 from os import urandom
 
 import grpc
@@ -25,7 +26,6 @@ from tests.kit.clients import raw_h2 as h2
 from tests.kit.clients.raw_h2_client import RawConnection
 from tests.kit.clients.scraping import MetricTracker, Scrape, page, scrape
 from tests.kit.clients.sql_client import SqlClient
-from tests.kit.requirements import not_applicable
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
@@ -110,8 +110,26 @@ OF_REQUESTS = (
     "grpc_server_msg_sent_total",
     "grpc_server_handling_seconds",
 )
+OF_DISK_SPACE = [f"dqlite_disk_{kind}_bytes" for kind in ("keys_floor", "sql_floor", "available", "free", "size")]
 MOVES = MetricTracker()
 MOVED, moved, is_shown = MOVES.names, MOVES.moved, MOVES.is_shown
+COVERED: set[str] = set()  # complete once this module is imported
+
+
+def covers(*series: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Declare the series of a test, which then fails unless it checks exactly these."""
+    COVERED.update(series)
+
+    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+        @wraps(test)
+        def run(**fixtures: object) -> None:
+            MOVED.clear()
+            test(**fixtures)
+            assert set(series) == MOVED
+
+        return run
+
+    return decorate
 
 
 @pytest.fixture(scope="module")
@@ -130,6 +148,18 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     return next(member for member in cluster.members if member is not leader)
 
 
+@covers(
+    "etcd_cluster_version",
+    "etcd_network_active_peers",
+    "etcd_network_known_peers",
+    "etcd_server_id",
+    "etcd_server_is_leader",
+    "etcd_server_is_learner",
+    "etcd_server_learner_promote_successes",
+    "etcd_server_quota_backend_bytes",
+    "etcd_server_version",
+    "os_fd_limit",
+)
 def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
@@ -157,6 +187,7 @@ def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, foll
     MOVED.update((promoted, "etcd_network_known_peers", "os_fd_limit"))
 
 
+@covers(*OF_REQUESTS)
 def test_request_metrics(leader: ServerProcess, follower: ServerProcess) -> None:
     before, there = scrape(leader), scrape(follower)
     client = leader.client
@@ -195,6 +226,7 @@ def test_a_refused_call_is_counted_by_its_code(leader: ServerProcess) -> None:
     assert before.of("grpc_server_handled_total", **refused) == 0
 
 
+@covers("dqlite_databases", "dqlite_databases_size_in_bytes")
 def test_user_database_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     with closing(SqlClient(leader.address.client)) as client:
@@ -204,16 +236,18 @@ def test_user_database_metrics(leader: ServerProcess) -> None:
         client.call("DropDatabase", DropDatabaseRequest(name="counted"))
 
 
+@covers(*OF_DISK_SPACE)
 def test_disk_space_metrics(leader: ServerProcess) -> None:
-    kinds = ("keys_floor", "sql_floor", "available", "free", "size")
-    names = [f"dqlite_disk_{kind}_bytes" for kind in kinds]
-    keys_floor, sql_floor, available, free, size = map(scrape(leader).value, names)
+    keys_floor, sql_floor, available, free, size = map(scrape(leader).value, OF_DISK_SPACE)
     disk = os.statvfs(leader.address.data_dir)
     assert 0 < keys_floor < sql_floor
     assert available <= free <= size == disk.f_blocks * disk.f_frsize
-    MOVED.update(names)
+    MOVED.update(OF_DISK_SPACE)
 
 
+@covers(
+    "etcd_debugging_mvcc_events_total", "etcd_debugging_mvcc_watch_stream_total", "etcd_debugging_mvcc_watcher_total"
+)
 def test_watch_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     watches = {"grpc_service": "etcdserverpb.Watch", "grpc_type": "bidi_stream"}
@@ -235,6 +269,7 @@ def test_watch_metrics(leader: ServerProcess) -> None:
     eventually(lambda: scrape(leader).value("etcd_debugging_mvcc_watch_stream_total") == 0, "it is closed")
 
 
+@covers("dqlite_watch_left_behind_total", "dqlite_watch_queued_bytes", "etcd_debugging_mvcc_slow_watcher_total")
 def test_metrics_of_a_stalled_watcher(leader: ServerProcess) -> None:
     before = scrape(leader)
     with leader.client.watch() as watch:
@@ -254,6 +289,14 @@ def test_metrics_of_a_stalled_watcher(leader: ServerProcess) -> None:
     leader.client.delete(b"unread")
 
 
+@covers(
+    "dqlite_leases",
+    "etcd_debugging_lease_granted_total",
+    "etcd_debugging_lease_renewed_total",
+    "etcd_debugging_lease_revoked_total",
+    "etcd_debugging_lease_ttl_total",
+    "etcd_debugging_server_lease_expired_total",
+)
 def test_lease_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     kept = leader.client.grant(60).ID
@@ -274,6 +317,21 @@ def test_lease_metrics(leader: ServerProcess) -> None:
     eventually(lambda: scrape(leader).value("etcd_debugging_lease_revoked_total") == 2, "both over")
 
 
+@covers(
+    "etcd_debugging_mvcc_compact_revision",
+    "etcd_debugging_mvcc_db_compaction_last",
+    "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+    "etcd_debugging_server_alarms",
+    "etcd_disk_backend_commit_duration_seconds",
+    "etcd_disk_backend_defrag_duration_seconds",
+    "etcd_disk_backend_snapshot_duration_seconds",
+    "etcd_mvcc_hash_duration_seconds",
+    "etcd_mvcc_hash_rev_duration_seconds",
+    "etcd_server_health_failures",
+    "etcd_server_health_success",
+    "etcd_server_healthcheck",
+    "etcd_server_healthchecks_total",
+)
 def test_maintenance_and_health_metrics(leader: ServerProcess) -> None:
     before, client = scrape(leader), leader.client
     for number in range(250):  # beyond --snapshot-count
@@ -322,12 +380,14 @@ def _snapshot(address: str) -> Iterator[bytes]:
             yield piece.blob
 
 
+@covers("etcd_debugging_auth_revision")
 def test_the_auth_revision_metric(leader: ServerProcess) -> None:
     before = scrape(leader)
     leader.client.raw("/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="r").SerializeToString())
     moved(leader, before, "etcd_debugging_auth_revision")
 
 
+@covers("dqlite_client_connections", "dqlite_client_connections_ended_total", "os_fd_used")
 def test_connection_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     with EtcdClient(leader.address.client)._channel as channel:
@@ -342,6 +402,7 @@ def test_connection_metrics(leader: ServerProcess) -> None:
     moved(leader, before, "dqlite_client_connections_ended_total")
 
 
+@covers("dqlite_client_held_back_total", "dqlite_client_unsent_bytes")
 def test_backpressure_metrics_of_a_client_that_does_not_read(leader: ServerProcess) -> None:
     """tests/abuse has the tests of the limits that cause this backpressure."""
     before = scrape(leader)
@@ -353,12 +414,20 @@ def test_backpressure_metrics_of_a_client_that_does_not_read(leader: ServerProce
         moved(leader, before, "dqlite_client_unsent_bytes", "dqlite_client_held_back_total")
 
 
+@covers("etcd_server_heartbeat_send_failures_total")
 def test_a_paused_leader_counts_late_heartbeats(leader: ServerProcess) -> None:
     before = scrape(leader)
     leader.pause_for(0.4)  # less than an election timeout
     moved(leader, before, "etcd_server_heartbeat_send_failures_total")
 
 
+@covers(
+    "etcd_server_has_leader",
+    "etcd_server_proposals_failed_total",
+    "etcd_server_proposals_pending",
+    "etcd_server_read_indexes_failed_total",
+    "etcd_server_slow_read_indexes_total",
+)
 def test_metrics_of_a_lost_quorum(cluster: Cluster, leader: ServerProcess) -> None:
     before = scrape(leader)
     others = [member for member in cluster.members if member is not leader]
@@ -381,6 +450,20 @@ def test_metrics_of_a_lost_quorum(cluster: Cluster, leader: ServerProcess) -> No
     cluster.wait_leader()
 
 
+@covers(
+    "etcd_network_active_peers",
+    "etcd_network_disconnected_peers_total",
+    "etcd_network_peer_received_failures_total",
+    "etcd_network_peer_sent_failures_total",
+    "etcd_network_snapshot_receive_success",
+    "etcd_network_snapshot_receive_total_duration_seconds",
+    "etcd_network_snapshot_send_failures",
+    "etcd_network_snapshot_send_inflights_total",
+    "etcd_network_snapshot_send_success",
+    "etcd_network_snapshot_send_total_duration_seconds",
+    "etcd_snap_db_fsync_duration_seconds",
+    "etcd_snap_db_save_total_duration_seconds",
+)
 def test_peer_and_snapshot_metrics_of_a_member_that_fails_and_returns(
     cluster: Cluster, leader: ServerProcess, follower: ServerProcess
 ) -> None:
@@ -422,6 +505,7 @@ def _on_its_way(leader: ServerProcess) -> float:
     return scrape(leader).of("etcd_network_snapshot_send_inflights_total")
 
 
+@covers("etcd_server_leader_changes_seen_total")
 def test_a_leader_change_is_counted(cluster: Cluster, leader: ServerProcess) -> None:
     other = next(member for member in cluster.members if member is not leader)
     before = scrape(other)
@@ -433,6 +517,7 @@ def test_a_leader_change_is_counted(cluster: Cluster, leader: ServerProcess) -> 
     cluster.wait_leader()
 
 
+@covers("dqlite_tls_certificate_expiry_timestamp_seconds", "dqlite_tls_handshakes_refused_total")
 def test_tls_handshake_and_expiry_metrics(tmp_path) -> None:
     options = Options(extra=("--auto-tls",))
     with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as secure:
@@ -450,12 +535,8 @@ def test_tls_handshake_and_expiry_metrics(tmp_path) -> None:
         MOVED.add(expiry)
 
 
-def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> None:
-    """It counts what the other tests of this file have seen, so they must all have one level."""
-    others = {item for item in request.session.items if item.module is request.module}
-    if len(others) < 15:
-        not_applicable("only when all tests of this file run")
-    assert set(METRIC_FAMILIES) - MOVED == {
+def test_every_series_is_covered_by_a_test() -> None:
+    assert set(METRIC_FAMILIES) - COVERED == {
         *BRIEF,
         *SCHEDULED,
         *OF_BACKUPS,

@@ -303,6 +303,7 @@ def test_feeds_of_one_database_leave_slots_for_others(tmp_path: Path, monkeypatc
     play_sql(tmp_path, scene)
 
 
+@pytest.mark.usefixtures("relaxed_query_timers")
 def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

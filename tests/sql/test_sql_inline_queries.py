@@ -20,6 +20,8 @@ from tests.kit.simulation.scenarios import isolate, leader_of, others_than, run_
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
 from tests.sql.inline_queries import ALL, InlineQueryCounter, read
 
+pytestmark = pytest.mark.usefixtures("relaxed_query_timers")
+
 
 def play_sql(folder: Path, scene: Any) -> None:
     async def with_row(cluster: SimCluster) -> None:
@@ -61,8 +63,6 @@ def test_a_query_that_runs_long_inline_goes_back_to_the_threads(
     many = """SELECT count(*) FROM
         (WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT x FROM r),
         (SELECT max(a) FROM t)""".format("(SELECT max(a) FROM t)")
-    # On a busy machine, the trial run may take longer than the limit.
-    monkeypatch.setattr("dqlite_py.sql.unary_query.MAX_SHORT_CPU_S", 1.0)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -133,6 +133,8 @@ def test_an_inline_query_reports_sqlites_error(tmp_path: Path) -> None:
 def test_a_query_that_is_slow_on_a_thread_never_runs_inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # This is one uninterruptible step of SQLite's VM, like count(*) on a large table.
     one_step = "SELECT length(hex(zeroblob(20000000)))"
+
+    monkeypatch.undo()  # this test concerns the real limit
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
