@@ -1,5 +1,6 @@
 """The command line of the benchmarks, which bench/README.md describes.
 
+- ``k3s``: real k3s on this server and on its embedded etcd, in alternating rounds.
 - ``kubernetes``: Kubernetes' load on three members of this server and of etcd, interleaved.
 - ``run``: that load, and the throughput and cost of single operations.
 - ``small-machines``: Kubernetes' load on members with little CPU time and slow disks.
@@ -22,6 +23,7 @@ import math
 import os
 import platform
 import re
+import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -46,6 +48,10 @@ from bench.call_budget import find_rises, load_budget, record_budget
 from bench.calls import REPETITIONS, call_report, traced_cluster
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
+from bench.k3s import report as k3s_report
+from bench.k3s import rounds as k3s_rounds
+from bench.k3s.cluster import installed_disks
+from bench.k3s.plot import write_plot
 from bench.kubernetes_cluster import Objects
 from bench.plots import can_plot, write_plots
 from bench.profiling import KUBERNETES, ProfiledLoad, profile_report
@@ -178,11 +184,18 @@ def run_recording_failure(name: str, what: str, results: Result, work: Callable[
         log_progress(f"FAILED: {text}")
 
 
+def file_stem(results: Result) -> str:
+    return results["when"].replace(" UTC", "").replace(":", "").replace(" ", "-")
+
+
 def write_report(results: Result, directory: Path) -> None:
     """Write the results as JSON, Markdown and plots, and print the Markdown."""
     directory.mkdir(parents=True, exist_ok=True)
-    stem = results["when"].replace(" UTC", "").replace(":", "").replace(" ", "-")
-    if "rows_per_s" in results:
+    stem = file_stem(results)
+    if "k3s" in results:
+        stem += "-k3s"
+        text = k3s_report.markdown(results, write_plot(results, directory / f"{stem}.png"))
+    elif "rows_per_s" in results:
         stem += "-sql"
         text = sql.markdown(results)
     elif "sql_peers" in results:
@@ -248,6 +261,37 @@ def run(arguments: argparse.Namespace) -> int:
     finally:  # an interrupted run still reports its partial results
         write_report(results, arguments.out)
     return 1 if failures(results) else 0
+
+
+def run_k3s(arguments: argparse.Namespace) -> int:
+    plan = k3s_rounds.Plan(*(getattr(arguments, name) for name in k3s_rounds.Plan._fields))
+    try:
+        if not plan.rounds + plan.slow_rounds:
+            raise CannotMeasure("--rounds and --slow-rounds are both 0")
+        if arguments.install_only and not arguments.disks:
+            raise CannotMeasure("--install-only needs --disks, which keeps the installations")
+        if not can_plot():
+            log_progress("no plot: matplotlib is not installed (pip install -e '.[bench]')")
+        arguments.out.mkdir(parents=True, exist_ok=True)
+        with installed_disks(arguments.disks, log_progress) as disks:
+            return 0 if arguments.install_only else measure_k3s(plan, disks, arguments.out)
+    except k3s_rounds.FAILURES as error:
+        log_progress(str(error))
+        return 2
+
+
+def measure_k3s(plan: k3s_rounds.Plan, disks: dict[str, Path], directory: Path) -> int:
+    results = result_header(str(plan))
+
+    def save(progress: str) -> None:
+        (directory / f"{file_stem(results)}-k3s.json").write_text(json.dumps(results, indent=1) + "\n")
+        log_progress(progress)
+
+    try:
+        k3s_rounds.measure(plan, disks, results, save)
+    finally:
+        write_report(results, directory)
+    return 1 if results["failed"] else 0
 
 
 def run_kubernetes(arguments: argparse.Namespace) -> int:
@@ -464,6 +508,26 @@ def positive_integers(text: str) -> list[int]:
     return [positive_integer(word) for word in text.split(",")]
 
 
+def non_negative_integer(text: str) -> int:
+    return 0 if text == "0" else positive_integer(text)
+
+
+def add_k3s_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    for flag, kind, text in (
+        ("--rounds", non_negative_integer, "rounds on the normal disk"),
+        ("--slow-rounds", non_negative_integer, "rounds on the slow disk"),
+        ("--sync-ms", positive_number, "delay of each sync on the slow disk"),
+        ("--compaction-seconds", positive_integer, "the API servers' compaction interval"),
+        ("--idle-intervals", positive_integer, "length of the idle period, in compaction intervals"),
+        ("--seconds", positive_number, "duration of each load on each server"),
+    ):
+        subparser.add_argument(flag, type=kind, help=f"{text} (default: %(default)s)")
+    subparser.set_defaults(command=run_k3s, **k3s_rounds.Plan()._asdict())
+    subparser.add_argument("--disks", type=Path, help="a directory that keeps the installations for later runs")
+    subparser.add_argument("--install-only", action="store_true", help="fill --disks, and measure nothing")
+    subparser.add_argument("--out", type=Path, default=results)
+
+
 def add_kubernetes_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     objects = Objects()
     subparser.set_defaults(command=run_kubernetes)
@@ -554,6 +618,7 @@ def build_parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
+    add_k3s_arguments(commands.add_parser("k3s", help="compare real k3s with k3s on embedded etcd"), results)
     add_kubernetes_arguments(commands.add_parser("kubernetes", help="compare Kubernetes' load with etcd"), results)
     add_small_machine_arguments(commands.add_parser("small-machines", help="that load on weak members"), results)
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
@@ -601,6 +666,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def main() -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers, as after Ctrl-C
     arguments = build_parser().parse_args()
     sys.exit(arguments.command(arguments))
 

@@ -1,4 +1,4 @@
-"""Kubernetes' load on three members of each product: the headline benchmark.
+"""Kubernetes' load on three members of each product.
 
 Every round starts a new cluster of each product, so that no background work of one product runs
 during a load on another.
@@ -16,7 +16,7 @@ from bench.failures import CannotMeasure
 from bench.kubernetes_cluster import CLIENTS, LoadGenerator, Objects, generator_program, load_generator, tls_cluster
 from bench.kubernetes_history import History
 from bench.measure import cpu_s
-from bench.report import Result, format_cell, peer_among, ratio_to_peer
+from bench.report import Result, format_cell, peer_among, round_ratios, spread
 from bench.scenarios import require_all_running
 from harness.processes import Cluster
 from harness.products import Product
@@ -39,7 +39,7 @@ DETAILS: Final = (
     ("CPU use of other processes, %", "others_percent", 0),
 )
 LEGEND: Final = (
-    "Values are medians of the rounds. A ratio is the median of each round's ratio to etcd. The watch latency is the"
+    "Values are medians of the rounds, with their range. Ratios to etcd are per round. The watch latency is the"
     " time from sending an update to receiving its event. CPU time is the sum over the three members."
 )
 
@@ -134,10 +134,9 @@ def table(
     for label, key, digits in metrics:
         for number, writers in enumerate(loads):
             series = {name: [samples.get(writers, {}).get(key) for samples in own] for name, own in rounds.items()}
-            cells = ["" if number else label, writers, *(format_cell(values, digits) for values in series.values())]
-            for name in compared:
-                ratio = ratio_to_peer(series[name], series[peer])
-                cells.append("-" if ratio is None else f"{ratio:.2f}")
+            cells = ["" if number else label, writers]
+            cells += [format_cell(values, digits, with_range=True) for values in series.values()]
+            cells += [spread(round_ratios(series[name], series[peer]), 2) for name in compared]
             lines.append(f"| {' | '.join(cells)} |")
     return lines
 

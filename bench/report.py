@@ -71,19 +71,32 @@ def point_getter(labels: Result, pick: MetricGetter) -> MetricGetter:
     return find
 
 
+def round_ratios(ours: Sequence[float | None], peers: Sequence[float | None]) -> list[float]:
+    """Return the ratio of each round in which both were measured."""
+    return [a / b for a, b in zip(ours, peers, strict=False) if a is not None and b]
+
+
 def ratio_to_peer(ours: Sequence[float | None], peers: Sequence[float | None]) -> float | None:
     """Return the median of the per-round ratios, over the rounds in which both were measured."""
-    ratios = [a / b for a, b in zip(ours, peers, strict=False) if a is not None and b]
+    ratios = round_ratios(ours, peers)
     return median(ratios) if ratios else None
 
 
-def format_cell(values: Sequence[float | None], digits: int) -> str:
+def spread(numbers: Sequence[float], digits: int) -> str:
+    """Return the median, and the range if there are several numbers."""
+    if not numbers:
+        return "-"
+    low, middle, high = (f"{pick(numbers):,.{digits}f}" for pick in (min, median, max))
+    return f"{middle} ({low} to {high})" if len(numbers) > 1 else middle
+
+
+def format_cell(values: Sequence[float | None], digits: int, *, with_range: bool = False) -> str:
     known = [value for value in values if value is not None]
     if not values or not known:
         return "failed" if values else "-"
     failed = len(values) - len(known)
     note = f" ({failed} of {len(values)} failed)" if failed else ""
-    return f"{median(known):,.{digits}f}{note}"
+    return spread(known if with_range else [median(known)], digits) + note
 
 
 def peer_among(products: Container[str]) -> str:

@@ -102,7 +102,7 @@ def test_the_report_has_ratios_of_matching_rounds_and_shows_a_failed_round() -> 
         "failed": ["stale read"],
     }
     text = markdown(results)
-    assert "| Updates/s | 16 | 3,000 (1 of 2 failed) | 1,500 | 1.50 |" in text
+    assert "| Updates/s | 16 | 3,000 (1 of 2 failed) | 1,500 (1,000 to 2,000) | 1.50 |" in text
     assert text.endswith("- stale read\n")
 
 

@@ -1,0 +1,87 @@
+"""The tables of the k3s benchmark."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from bench.k3s.cluster import ETCD, OURS
+from bench.report import Result, shorten, spread
+
+
+class Metric(NamedTuple):
+    key: str
+    title: str
+    unit: str
+    digits: int
+
+
+TITLES: Final = {OURS: "k3s on dqlite_py", ETCD: "k3s with embedded etcd"}
+IDLE: Final = (
+    Metric("cpu_percent", "Idle CPU time", "% of a core", 1),
+    Metric("memory_mb", "Idle memory", "MB", 0),
+    Metric("disk_gb_per_day", "Idle disk writes", "GB/day", 2),
+    Metric("network_kb_per_s", "Idle network traffic", "kB/s", 1),
+)
+RATES: Final = (Metric("creates_1", "1 writer", "creates/s", 0), Metric("creates_16", "16 writers", "creates/s", 0))
+OUTAGES: Final = (
+    Metric("pause_s", "Pause when the leader fails", "s", 1),
+    Metric("power_cut_s", "Recovery from a power cut", "s", 0),
+)
+DETAILS: Final = (
+    Metric("k3s_cpu_percent", "Idle CPU time of the k3s process", "% of a core", 1),
+    Metric("k3s_memory_mb", "Idle memory of the k3s process", "MB", 0),
+    Metric("create_cpu_ms_1", "CPU time of all machines per create with 1 writer", "ms", 1),
+    Metric("create_cpu_ms_16", "CPU time of all machines per create with 16 writers", "ms", 1),
+    Metric("compactions", "Compactions in the idle period", "count", 0),
+    Metric("others_percent", "CPU use outside the machines in the idle period", "% of the host", 0),
+)
+LEGEND: Final = (
+    "Idle costs are per machine, for k3s and its datastore together. A cell has the median of the rounds, and their"
+    " range in parentheses. Ratios are taken within each round."
+)
+
+
+def rounds_of(results: Result, *, slow: bool) -> list[Result]:
+    return [one for one in results["k3s"] if bool(one["sync_ms"]) == slow]
+
+
+def values(rounds: Sequence[Result], datastore: str, key: str) -> list[float]:
+    return [one[datastore][key] for one in rounds if key in one[datastore]]
+
+
+def ratios(rounds: Sequence[Result], key: str) -> list[float]:
+    """Return the ratio to embedded etcd of each round that measured both datastores."""
+    return [one[OURS][key] / one[ETCD][key] for one in rounds if key in one[OURS] and one[ETCD].get(key)]
+
+
+def table(rounds: Sequence[Result], metrics: Sequence[Metric]) -> list[str]:
+    lines = [f"| | {' | '.join(TITLES.values())} | Ratio |", "|---|---:|---:|---:|"]
+    for key, title, unit, digits in metrics:
+        cells = [f"{title}, {unit}"]
+        for datastore in TITLES:
+            found = values(rounds, datastore, key)
+            note = f", in {len(found)} of {len(rounds)} rounds" if len(found) < len(rounds) else ""
+            cells.append(spread(found, digits) + note if found else "not measured")
+        lines.append(f"| {' | '.join(cells)} | {spread(ratios(rounds, key), 2)} |")
+    return lines
+
+
+def count_rounds(rounds: Sequence[Result]) -> str:
+    return "1 round" if len(rounds) == 1 else f"{len(rounds)} rounds"
+
+
+def markdown(results: Result, plot: str) -> str:
+    """Format the results as a report, with the image file ``plot`` unless that is empty."""
+    lines = [f"# k3s beside k3s with embedded etcd, {results['when']}", ""]
+    lines += [f"`{results['command']}` on {results['machine']}, with {results['versions']}: {results['settings']}."]
+    lines += ["", LEGEND, *(["", f"![The results as bar charts]({plot})"] if plot else [])]
+    if normal := rounds_of(results, slow=False):
+        lines += ["", f"## Normal disk, {count_rounds(normal)}", "", *table(normal, IDLE + RATES + OUTAGES)]
+        lines += ["", *table(normal, DETAILS)]
+    if slow := rounds_of(results, slow=True):
+        title = f"## Slow disk with {slow[0]['sync_ms']:g} ms added to each sync, {count_rounds(slow)}"
+        lines += ["", title, "", *table(slow, RATES + OUTAGES)]
+    if results["failed"]:
+        lines += ["", "## Failures", "", *(f"- {shorten(line)}" for line in results["failed"])]
+    return "\n".join(lines) + "\n"
