@@ -14,6 +14,7 @@ LOCKED: Final = "database is locked"
 INTERRUPTED: Final = "interrupted"
 FUNCTION_FAILED: Final = "user-defined function raised exception"
 TEMPORARY_LOST: Final = "the temporary tables of this connection were lost"  # more text follows
+OVER_QUOTA: Final = "the database may have"  # part of an SQLITE_FULL message, to which the command line adds advice
 UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
 NO_DATABASE: Final = "dqlite: no such database"
 KEY_FORGOTTEN: Final = "dqlite: the idempotency key is too old to tell whether its request took effect"

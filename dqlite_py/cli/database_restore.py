@@ -68,7 +68,7 @@ def restore_database(
                 outcome = _upload(connection, unpacked, saved, targets)
                 ((enforces,),) = connection.execute("PRAGMA foreign_keys")
         except Error as error:
-            raise explain_driver_error(str(error), targets[0]) from None
+            raise explain_driver_error(error, targets[0]) from None
     click.echo(f"restored database {printable(target)}")
     if opened.manifest.origin.stopped_member:
         click.echo(printable(opened.manifest.origin.describe_stopped_member()), err=True)

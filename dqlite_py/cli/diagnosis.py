@@ -17,16 +17,18 @@ from typing import Any, Final
 
 import click
 
+from dqlite_py import released_errors
 from dqlite_py.cli.endpoints import (
     DEFAULT_CLIENT_PORT,
     PROBE_TIMEOUT_S,
     UNIX_TLS_HOSTNAME,
+    CallRefused,
     ServerTarget,
     has_endpoints_option,
 )
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
@@ -40,27 +42,22 @@ from dqlite_py.system.tls.authority import UntrustedServer
 from dqlite_py.system.tls.contexts import client_context, describe_tls_error
 from dqlite_py.system.tls.der import CertificateInfo, read_certificate
 
-# Errors of grpcio and of the driver when a server was not reached or hung up before responding.
-CONNECTION_ERROR_TEXTS = (
-    "failed to connect",
-    "errors resolving",
-    "Socket closed",
-    "Connection reset",
-    "recvmsg:",
-    "Unwrap failed",
-    HUNG_UP_MESSAGE,
-    "the connection broke",
-)
-OUTCOME_UNKNOWN_TEXT: Final = "it is not known whether this took effect"  # the driver's wording
+# grpcio reports a failed or broken connection with one of these codes, and without a server's prefix.
+CONNECTION_FAILURE_CODES: Final = frozenset({"UNAVAILABLE", "UNKNOWN", "INTERNAL"})
+SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "dqlite: ")
 RUN_STATUS_ADVICE = "run `dqlite-py status --cluster` to find the cause"
-# Advice to append to a server's error, by a substring of that error.
-ADVICE_BY_ERROR: Final = {
+QUOTA_ADVICE: Final = "delete rows, or raise the quota with `.quota NAME BYTES`"
+ADVICE_BY_REASON: Final = {
+    Reason.PERMISSION_DENIED: "grant the permission, or connect as a user that has it (--user or --cert)",
+    Reason.NO_DATABASE: "run `dqlite-py sql -c .databases` to list the databases",
+    Reason.AUTH_DISABLED: "omit --user",
+    Reason.NO_LEADER: RUN_STATUS_ADVICE,
+    Reason.TIMED_OUT: RUN_STATUS_ADVICE,
+}
+# etcd identifies its errors only by their texts, which never change. The keys are substrings.
+ADVICE_BY_ETCD_TEXT: Final = {
     "user name is empty": "authentication is enabled, so log in with --user NAME:PASSWORD",
-    "permission denied": "grant the permission, or connect as a user that has it (--user or --cert)",
     "invalid user ID or password": "check the value of --user NAME:PASSWORD",
-    "no such database": "run `dqlite-py sql -c .databases` to list the databases",
-    "the database may have": "delete rows, or raise the quota with `.quota NAME BYTES`",
-    "authentication is not enabled": "omit --user",
     "rpc not supported for learner": "connect to a voting member with --endpoints",
     "in sync with leader": "retry when it has caught up; `dqlite-py status --cluster` shows its lag",
     "can only promote a learner": "the member is already a voter",
@@ -73,8 +70,6 @@ ADVICE_BY_ERROR: Final = {
     ),
     "etcdserver: not capable": "the leader runs an older version; upgrade it, or run `dqlite-py leader move`",
     "unhealthy cluster": RUN_STATUS_ADVICE,
-    "did not respond in time": RUN_STATUS_ADVICE,
-    "etcdserver: no leader": RUN_STATUS_ADVICE,
     "etcdserver: request timed out": RUN_STATUS_ADVICE,
 }
 
@@ -100,41 +95,56 @@ class FailureDiagnosis:
     is_permanent: bool = False
 
 
-def diagnose_error(message: str, target: ServerTarget) -> FailureDiagnosis:
-    """Return the cause of an error ``message`` from a server or from gRPC, with advice.
+def diagnose_status(code: str, text: str, target: ServerTarget) -> FailureDiagnosis:
+    """Return the cause of a call that grpcio has ended with the status named ``code``, with advice.
 
-    If the server was not reached, this probes ``target``, which blocks for up to a few seconds.
+    If the server may not have been reached, this probes ``target``, which blocks for up to a few seconds.
     """
-    message = printable(" ".join(message.split()))
-    remedy = next((do for words, do in ADVICE_BY_ERROR.items() if words in message), "")
-    diagnosis = FailureDiagnosis(message, remedy)
-    if any(words in message for words in CONNECTION_ERROR_TEXTS):
+    if code == "DEADLINE_EXCEEDED":
+        return FailureDiagnosis("the server did not respond in time", RUN_STATUS_ADVICE)
+    message = printable(" ".join(text.split()))
+    remedy = next((advice for words, advice in ADVICE_BY_ETCD_TEXT.items() if words in message), "")
+    diagnosis = FailureDiagnosis(message, ADVICE_BY_REASON.get(released_errors.reason_of_status(code, text), remedy))
+    if code in CONNECTION_FAILURE_CODES and not text.startswith(SERVER_ERROR_PREFIXES):
         probed = diagnose_connection(target)
-        diagnosis = probed if probed.cause else FailureDiagnosis(message)
+        diagnosis = probed if probed.cause else diagnosis
     if not has_endpoints_option():
         diagnosis = replace(diagnosis, remedy=diagnosis.remedy.replace(" with --endpoints", ""))
     return diagnosis
 
 
-def explain_driver_error(message: str, target: ServerTarget) -> click.ClickException:
-    """Convert an error message of the SQL driver to a command-line error, with any advice."""
-    # Imported lazily; a caller with a driver error has already loaded it.
-    from dqlite_py.session.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT
+def explain_driver_error(error: Exception, target: ServerTarget) -> click.ClickException:
+    """Convert an error of the SQL driver, or one that was raised in its place, to a command-line error with advice.
 
-    if message.endswith(STATUS_HINT):  # it already names the next step
-        return click.ClickException(printable(message))
+    If no server was available, this probes ``target``, which blocks for up to a few seconds.
+    """
+    # Imported lazily; a caller with a driver error has already loaded it.
+    from dqlite_py.session.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT, Error, OutcomeUnknown
+
+    message = printable(" ".join(str(error).split()))
     message = message.replace(CREATE_HINT, "pass --create to create it")
     message = message.replace(LOGIN_HINT, ": pass --user NAME:PASSWORD")
-    diagnosis = diagnose_error(message, target)
-    cause = message if diagnosis.cause == message else f"{target}: {diagnosis.cause}"
-    before, unsure, _ = message.partition(OUTCOME_UNKNOWN_TEXT)
-    if unsure and unsure not in cause:
-        cause = f"{before}{unsure}: {cause}"
-    if not diagnosis.remedy:
-        return click.ClickException(cause)
-    if cause == message:  # the driver's messages have a colon of their own
-        return click.ClickException(f"{cause}. {capitalize(diagnosis.remedy)}")
-    return click.ClickException(f"{cause}: {diagnosis.remedy}")
+    chain = [one for one in _exception_chain(error) if isinstance(one, Error)]
+    # The shell and the driver wrap errors to add a file's name or an outcome. A wrapper has no codes.
+    coded = (one for one in chain if one.reason_code or one.status_code or one.sqlite_errorcode)
+    origin = next((one for one in chain if isinstance(one, OutcomeUnknown)), None) or next(coded, None)
+    if origin is None or STATUS_HINT in message:
+        return click.ClickException(message)
+    remedy = ADVICE_BY_REASON.get(origin.reason_code, "")
+    if isinstance(origin, OutcomeUnknown) or origin.status_code == "DEADLINE_EXCEEDED":
+        remedy = RUN_STATUS_ADVICE
+    elif origin.sqlite_errorname == "SQLITE_FULL" and released_errors.OVER_QUOTA in str(origin):
+        remedy = QUOTA_ADVICE
+    elif origin.status_code == "UNAVAILABLE" and not remedy and (probed := diagnose_connection(target)).cause:
+        return click.ClickException(": ".join(filter(None, (str(target), probed.cause, probed.remedy))))
+    return click.ClickException(f"{message}. {capitalize(remedy)}" if remedy else message)
+
+
+def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield ``error`` and the errors that it has replaced, until a CallRefused, which already has a diagnosis."""
+    while error is not None and not isinstance(error, CallRefused):
+        yield error
+        error = error.__context__
 
 
 def fetch_server_certificate(target: ServerTarget) -> CertificateInfo | None:

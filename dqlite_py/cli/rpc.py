@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from dqlite_py.cli.diagnosis import diagnose_error
+from dqlite_py.cli.diagnosis import diagnose_status
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget, current_credentials, parse_member_id
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
@@ -113,10 +113,7 @@ def call_on_new_connection(target: ServerTarget, request: Message) -> Any:
 def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
     """Convert a grpcio error to a ServerCallFailed with a diagnosis."""
     code = error.code()
-    message = error.details() or code.name
-    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        message = "the server did not respond in time"
-    diagnosis = diagnose_error(message, target)
+    diagnosis = diagnose_status(code.name, error.details() or code.name, target)
     return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, code=code)
 
 

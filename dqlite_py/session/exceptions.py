@@ -38,6 +38,7 @@ class Error(sqlite3.Error):
     sqlite_errorcode: int | None  # type: ignore[assignment]
     sqlite_errorname: str | None  # type: ignore[assignment]
     reason_code: Reason.ValueType = Reason.NO_REASON  # a session acts on this, never on the message
+    status_code = ""  # the name of the gRPC status, if the error reports a failed call
     # After a failed write: last_insert_rowid(), changes(), and the growth of total_changes().
     counters: tuple[int, int, int] | None = None
 
@@ -216,7 +217,6 @@ def _aborted_message(reason: str) -> str:
 
 def outcome_unknown_error(reason: str) -> OutcomeUnknown:
     """Return the exception for a write or a commit that may have taken effect."""
-    # The command line matches the words before the colon.
     return OutcomeUnknown(f"it is not known whether this took effect: {reason}. Check the data before you retry")
 
 

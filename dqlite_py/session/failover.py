@@ -322,4 +322,6 @@ def _to_driver_error(
     reasons = {one.reason for one in failures.values()} if failures else set()
     if reasons & {Reason.NO_LEADER, Reason.TIMED_OUT}:
         text += exceptions.STATUS_HINT
-    return kind(text).with_reason(Reason.TIMED_OUT if Reason.TIMED_OUT in reasons else failure.reason)
+    error = kind(text)
+    error.status_code = failure.code
+    return error.with_reason(Reason.TIMED_OUT if Reason.TIMED_OUT in reasons else failure.reason)

@@ -18,9 +18,12 @@ from dqlite_py.backup import snapshot_file
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
+from dqlite_py.cli.shell.state import ScriptAborted
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.session import exceptions
 from dqlite_py.sql.machine import enforce_quota
+from dqlite_py.sql.values import encode_error
 from dqlite_py.sqlite.statement_errors import StatementError
 from harness.ports import free_ports
 
@@ -130,19 +133,36 @@ def test_a_quota_error_advises_how_to_raise_the_quota() -> None:
         with pytest.raises(StatementError) as refused:
             enforce_quota(cast(SqlConnection, full), 5_000, 0)
     [target] = parse_endpoints("127.0.0.1:1")
-    assert "`.quota NAME BYTES`" in explain_driver_error(refused.value.message, target).message
+    error = exceptions.from_statement_error(encode_error(refused.value))
+    assert "`.quota NAME BYTES`" in explain_driver_error(error, target).message
 
 
 @pytest.mark.parametrize(
-    ("message", "advice"),
+    ("error", "advice"),
     [
-        (str(exceptions.outcome_unknown_error(exceptions.TIMED_OUT_MESSAGE)), "dqlite-py status --cluster"),
-        (exceptions.PERMISSION_DENIED_MESSAGE, "--cert"),
-        (str(exceptions.no_such_database_error("shop")), ".databases"),
+        (exceptions.outcome_unknown_error(exceptions.TIMED_OUT_MESSAGE), "dqlite-py status --cluster"),
+        (exceptions.OperationalError("refused").with_reason(Reason.PERMISSION_DENIED), "--cert"),
+        (exceptions.no_such_database_error("shop"), ".databases"),
     ],
 )
-def test_advice_follows_a_driver_error_as_a_sentence(message: str, advice: str) -> None:
+def test_advice_follows_a_driver_error_as_a_sentence(error: exceptions.Error, advice: str) -> None:
     [target] = parse_endpoints("127.0.0.1:1")
-    _, _, last_sentence = explain_driver_error(message, target).message.rpartition(". ")
+    _, _, last_sentence = explain_driver_error(error, target).message.rpartition(". ")
     assert advice in last_sentence
     assert ":" not in last_sentence
+
+
+@pytest.mark.parametrize("text", ["failed to connect", "permission denied", "the database may have moved"])
+def test_the_text_of_a_users_error_selects_no_advice(text: str) -> None:
+    [target] = parse_endpoints(f"127.0.0.1:{next(free_ports())}")
+    raised_by_trigger = exceptions.IntegrityError(text, apsw.SQLITE_CONSTRAINT_TRIGGER, "SQLITE_CONSTRAINT_TRIGGER")
+    assert explain_driver_error(raised_by_trigger, target).message == text
+
+
+def test_advice_is_found_behind_the_errors_that_add_a_location() -> None:
+    [target] = parse_endpoints("127.0.0.1:1")
+    of_script, of_file = ScriptAborted("line 1: a.sql: failed"), exceptions.OperationalError("a.sql: failed")
+    of_script.__context__, of_file.__context__ = of_file, exceptions.no_such_database_error("shop")
+    message = explain_driver_error(of_script, target).message
+    assert message.startswith(of_script.message)
+    assert ".databases" in message

@@ -21,6 +21,7 @@ def test_the_sentences_that_released_drivers_match_are_unchanged():
         "TEMPORARY_LOST": "the temporary tables of this connection were lost",
         "UNKNOWN_REQUEST": "a transaction begins once, and a request says what it wants",
         "NO_DATABASE": "dqlite: no such database",
+        "OVER_QUOTA": "the database may have",
         "KEY_FORGOTTEN": "dqlite: the idempotency key is too old to tell whether its request took effect",
         "RESPONSE_EVICTED": "dqlite: the idempotency key is too old to return its response; a request has run under it",
     }

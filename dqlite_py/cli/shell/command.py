@@ -19,7 +19,7 @@ from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.cli.shell.text_input import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error
-from dqlite_py.session.exceptions import LOGIN_HINT, STATUS_HINT, is_no_such_database
+from dqlite_py.session.exceptions import is_no_such_database
 from dqlite_py.system.escaping import escape_controls, printable
 
 COMPLETION_NAMES_QUERY = """
@@ -108,7 +108,7 @@ def command(
                 raise click.ClickException(message)
             click.echo(f"dqlite-py: {message}", err=True)
     except ScriptAborted as error:
-        raise _explain(error.message, targets[0]) from None
+        raise explain_driver_error(error, targets[0]) from None
     finally:
         shell.close()
 
@@ -133,14 +133,7 @@ def _open_shell(
     except Error as error:
         if is_no_such_database(error) and os.path.isfile(database):
             raise is_elsewhere from None
-        raise _explain(str(error), targets[0]) from None
-
-
-def _explain(message: str, target: ServerTarget) -> click.ClickException:
-    """Convert a message of the driver to a command-line error, with advice in terms of flags."""
-    if message.endswith(STATUS_HINT):  # it names every server's failure and the next step
-        return click.ClickException(printable(message))
-    return explain_driver_error(message.replace(LOGIN_HINT, ": pass --user NAME:PASSWORD"), target)
+        raise explain_driver_error(error, targets[0]) from None
 
 
 def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> bool:
