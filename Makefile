@@ -14,32 +14,33 @@ LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 WITH_TRANSCRIPTS := RAFT_TESTDATA="$$(sh .ci/raft-testdata)"
 
-.PHONY: help venv libraries demo docs check test test-all release-check lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen noisy proto pins bench bench-sql profile diff dist packages release clean
+.PHONY: help venv libraries demo docs check test test-all release-check nightly lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen noisy proto pins bench bench-sql profile diff dist packages release clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
 	@echo "make docs           build the manual as a searchable site: build/site/index.html"
-	@echo "make check          run the tests of the packages that changed since main (a minute)"
-	@echo "make test           test every behaviour once (five to seven minutes)"
-	@echo "make test-all       run all quick tests, including those of jepsen/ and bench/ (twenty-five minutes)"
-	@echo "make release-check  run everything that is long, and print one table (hours; it resumes)"
+	@echo "make check          run the tests of the packages that changed since main"
+	@echo "make test           test every behaviour once"
+	@echo "make test-all       run all quick tests, including those of jepsen/ and bench/"
+	@echo "make release-check  run the checks that a release must pass, and print one table; it resumes"
+	@echo "make nightly        run every long check in full, from a new seed; SEED=N resumes a run"
 	@echo "make lowest         run a sample of the tests with the lowest allowed version of each dependency"
 	@echo "make lint           check formatting, types, import contracts and generated code"
 	@echo "make transcripts    test the Raft core against etcd-io/raft's transcripts"
 	@echo "make sim            simulate aged and new clusters under faults; SIM='--seeds 2000 --minutes 600' runs more"
 	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
-	@echo "make django         run Django's own database tests on three members (an hour)"
+	@echo "make django         run Django's own database tests on three members"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
-	@echo "make k3s            set up, upgrade and recover real k3s nodes by the manual (an hour); K3S='-k witness' selects"
+	@echo "make k3s            set up, upgrade and recover real k3s nodes by the manual; K3S='-k witness' selects"
 	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
-	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
+	@echo "make diff           compare this server with the real etcd on random requests"
 	@echo "make mutants        check that a test detects each deliberate bug of tests/mutants"
 	@echo "make surface        list the calls, fields and error texts that no test exercises"
 	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica"
-	@echo "make jepsen         test aged clusters of real servers under faults (forty minutes)"
-	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (root; twenty minutes)"
-	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd (twenty minutes)"
-	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
+	@echo "make jepsen         test aged clusters of real servers under faults"
+	@echo "make noisy          run hostile SQL users beside Kubernetes, on its cluster and on a second one (needs root)"
+	@echo "make bench          compare Kubernetes' load, latency and costs with the real etcd"
+	@echo "make bench-sql      compare SQL performance with plain sqlite3"
 	@echo "make profile        profile the leader's CPU time"
 	@echo "make proto          regenerate dqlite_py/pb after a change in proto/"
 	@echo "make pins           pin the installer's dependencies by hash; PINS=--upgrade upgrades them"
@@ -49,6 +50,7 @@ help:
 	@echo "make venv           create .venv with all development tools"
 	@echo "make libraries      also install the third-party libraries that tests/libraries runs"
 	@echo "make clean          remove .venv, build output and caches"
+	@echo "tests/README.md lists the requirements and durations of the checks."
 
 $(RUNTIME): pyproject.toml
 	@test -x $(BIN)/pip || test -n "$(PYTHON)" || { \
@@ -106,6 +108,9 @@ test-all: $(LIBRARIES)
 
 release-check: $(LONG)
 	set -f; $(WITH_TRANSCRIPTS) $(BIN)/python -m tests.run.release $(CHECKS)
+
+nightly: $(LONG)
+	set -f; $(WITH_TRANSCRIPTS) $(BIN)/python -m tests.run.nightly $(if $(SEED),--seed=$(SEED)) $(CHECKS)
 
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
@@ -165,10 +170,12 @@ lint: $(DEV)
 transcripts: $(DEV)
 	$(WITH_TRANSCRIPTS) $(BIN)/python -m pytest --allowed-skips=/dev/null tests/raft/test_raft_transcripts.py
 
+FIRST_SEED ?= 1
+
 sim: $(DEV)
-	$(BIN)/python -m tests.simulation $(SIM)
-	$(BIN)/python -m tests.simulation --young $(SIM)
-	$(BIN)/python -m tests.simulation.restored_disks 1 50
+	$(BIN)/python -m tests.simulation --first=$(FIRST_SEED) $(SIM)
+	$(BIN)/python -m tests.simulation --young --first=$(FIRST_SEED) $(SIM)
+	$(BIN)/python -m tests.simulation.restored_disks $(FIRST_SEED) 50
 
 alchemy: $(DEV)
 	$(BIN)/python -m tests.alchemy --members 3 -rs
@@ -177,11 +184,11 @@ alchemy: $(DEV)
 django: $(DEV)
 	$(BIN)/python -m tests.django
 
-# The first run builds kube-apiserver and the other components, which takes half an hour.
+# The first run builds kube-apiserver and the other components.
 kubernetes: $(DEV)
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
 
-# The first run builds k3s, which takes half an hour. A missing requirement is a failure.
+# The first run builds k3s. A missing requirement is a failure.
 k3s: $(DEV)
 	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s*.py $(K3S)
 
@@ -192,7 +199,7 @@ diff: $(DEV)
 	$(BIN)/python -m tests.differential $(DIFF)
 
 jepsen: $(JEPSEN)
-	$(BIN)/python -m jepsen matrix --core --aged --seconds $(SECONDS_A_CELL) --report
+	$(BIN)/python -m jepsen matrix --core --aged --seconds $(SECONDS_A_CELL) --report $(MATRIX)
 
 noisy: $(JEPSEN)
 	$(BIN)/python -m jepsen noisy $(NOISY)

@@ -10,6 +10,7 @@ Each function takes the sources as a relative name, ``sources``, below the calle
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -92,15 +93,19 @@ def conda_programs(package: str, version: str, *, build: bool) -> Path:
     Raises NotBuilt if they are not in the cache, and may not or cannot be installed.
     """
     folder = cache() / f"{package}-{version}"
-    if not folder.exists():
-        micromamba = shutil.which("micromamba")
-        if not build or micromamba is None:
-            raise NotBuilt(f"conda:{package}", f"with --long, micromamba installs {package}")
-        what = ["-c", "conda-forge", f"{package}={version}"]
-        command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *what]
-        if subprocess.run(command, timeout=BUILD_TIMEOUT_S, check=False).returncode:
-            shutil.rmtree(folder, ignore_errors=True)
-            raise NotBuilt(f"conda:{package}", f"micromamba could not install {package}")
+    cache().mkdir(parents=True, exist_ok=True)
+    # An environment cannot be renamed into place, so other test processes must wait for it.
+    with (cache() / f"{folder.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            micromamba = shutil.which("micromamba")
+            if not build or micromamba is None:
+                raise NotBuilt(f"conda:{package}", f"with --long, micromamba installs {package}")
+            what = ["-c", "conda-forge", f"{package}={version}"]
+            command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *what]
+            if subprocess.run(command, timeout=BUILD_TIMEOUT_S, check=False).returncode:
+                shutil.rmtree(folder, ignore_errors=True)
+                raise NotBuilt(f"conda:{package}", f"micromamba could not install {package}")
     return folder / "bin"
 
 

@@ -28,7 +28,7 @@ gc.set_threshold(*gc.get_threshold()[:2], 500)
 from dqlite_py.system.log_fields import InlineFieldsHandler  # noqa: E402
 from tests.kit import left_open, requirements  # noqa: E402
 
-pytest_plugins = ("tests.run.levels", "tests.run.events", "tests.kit.shared_cluster")
+pytest_plugins = ("tests.run.levels", "tests.run.sampling", "tests.run.events", "tests.kit.shared_cluster")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -11,7 +11,7 @@ from tests.raft.simulated_member import SimulatedMember
 from tests.raft.simulation import Simulation
 
 _SHORT = range(24)
-_LONG_BLOCKS = [range(start, start + 50) for start in range(1000, 1400, 50)]
+_LONG = range(1000, 1400)
 _STEPS = 12_000
 
 
@@ -49,10 +49,10 @@ def test_safety_holds_and_the_cluster_recovers(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", _LONG_BLOCKS, ids=lambda seeds: f"from-{seeds.start}")
-def test_safety_holds_and_the_cluster_recovers_in_long_runs(seeds: range) -> None:
-    for seed in seeds:
-        _run(seed, 60_000)
+@pytest.mark.parametrize("seed", _LONG)
+@pytest.mark.regression_seeds(1256)
+def test_safety_holds_and_the_cluster_recovers_in_long_runs(seed: int) -> None:
+    _run(seed, 60_000)
 
 
 def _run_with_stand_in(seed: int, steps: int) -> Counter[str]:
@@ -78,10 +78,10 @@ def test_safety_holds_with_a_witness(seeds: range) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", _LONG_BLOCKS, ids=lambda seeds: f"from-{seeds.start}")
-def test_safety_holds_with_a_witness_in_long_runs(seeds: range) -> None:
-    for seed in seeds:
-        _run_with_stand_in(seed, 60_000)
+@pytest.mark.parametrize("seed", _LONG)
+@pytest.mark.regression_seeds(1256)
+def test_safety_holds_with_a_witness_in_long_runs(seed: int) -> None:
+    _run_with_stand_in(seed, 60_000)
 
 
 def test_the_faults_are_reached() -> None:

@@ -209,6 +209,7 @@ def test_a_seed_reproduces_the_same_trace(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 140))
+@pytest.mark.regression_seeds(122)
 def test_long_simulation(tmp_path: Path, seed: int) -> None:
     course, _ = simulate(seed, tmp_path / "run", 120.0)
     print(f"seed {seed}: {course.operations} operations")

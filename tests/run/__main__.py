@@ -1,4 +1,4 @@
-"""Run the quick tests in several processes. Without options, run all of them."""
+"""Run tests in several processes. Without arguments, run all quick tests."""
 
 from __future__ import annotations
 
@@ -25,11 +25,37 @@ def parse_arguments() -> argparse.Namespace:
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--level", choices=QUICK_LEVELS, help="run only the tests of this level")
     scope.add_argument("--changed", action="store_true", help="run the tests for the changes since main")
-    scope.add_argument("--record", action="store_true", help=f"rewrite {durations.RECORD.name} if all tests pass")
+    scope.add_argument("--record", action="store_true", help=f"update {durations.RECORD.name} if all tests pass")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--processes", type=int, choices=range(1, MAX_PROCESSES + 1), default=PROCESSES)
     parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
-    return parser.parse_args()
+    parser.add_argument("paths", nargs="*", type=Path, metavar="PATH", help="run only these files and directories")
+    long = parser.add_argument_group("long tests", "tests/run/sampling.py describes how they are selected")
+    long.add_argument("--long", action="store_true", help="run them too; --record then records only them")
+    long.add_argument("--seeds", metavar="N")
+    long.add_argument("--seed-offset", metavar="N")
+    long.add_argument("--no-nightly", action="store_true")
+    arguments = parser.parse_args()
+    for path in arguments.paths:
+        if not files_below([path]):
+            parser.error(f"{path} has no test files of this project")
+    return arguments
+
+
+def files_below(paths: Sequence[Path]) -> list[str]:
+    """Return the test files that these files and directories contain, relative to the project."""
+    found = {file for path in map(Path.resolve, paths) for file in (path, *path.rglob("*.py"))}
+    tests = (file for file in found if file.match("test_*.py") and file.is_relative_to(ROOT / "tests"))
+    return sorted(str(file.relative_to(ROOT)) for file in tests if file.exists())
+
+
+def pytest_options(arguments: argparse.Namespace) -> list[str]:
+    """Return the options that each process gets from the runner's own."""
+    values = {"allowed-skips": arguments.allowed_skips, "seeds": arguments.seeds, "seed-offset": arguments.seed_offset}
+    options = [f"--{name}={value}" for name, value in values.items() if value is not None]
+    # Dumping the stack of a running thread can crash Python, so only a test that hangs may reach this limit.
+    options += ["--long", "--override-ini=faulthandler_timeout=1800"] * arguments.long
+    return options + ["--exitfirst"] * arguments.exitfirst + ["--no-nightly"] * arguments.no_nightly
 
 
 def levels_by_file(files: Sequence[str], level: str | None, selection: changes.Selection) -> dict[str, Sequence[str]]:
@@ -47,7 +73,9 @@ def summary(events: Sequence[Event], uncollected: Sequence[str], costs: duration
     """Return the counts of a run. The files that it did not collect count as they were recorded."""
     outcomes = Counter(event.outcome for event in events)
     left_out = sum(event.outcome == "deselected" and event.level in QUICK_LEVELS for event in events)
-    left_out += sum(cost.tests for file in uncollected for cost in costs.get(file, {}).values())
+    left_out += sum(
+        cost.tests for file in uncollected for level, cost in costs.get(file, {}).items() if level in QUICK_LEVELS
+    )
     counts = ", ".join(f"{outcomes[outcome]:,} {outcome}" for outcome in ("passed", "failed", "skipped"))
     text = f"{counts} in {took_s:.0f} s."
     if left_out:
@@ -69,15 +97,16 @@ def main() -> int:
         if not changed:
             print("No file differs from main, so only the smoke tests run.")
         print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
-    files = [str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")]
+    files = files_below(arguments.paths or [ROOT / "tests"])
     costs, chosen = durations.load(), levels_by_file(files, level, selection)
-    expected_s = {file: durations.expected_s(costs, file, levels) for file, levels in chosen.items()}
+    long = ["long"] * arguments.long
+    expected_s = {file: durations.expected_s(costs, file, [*levels, *long]) for file, levels in chosen.items()}
     groups = durations.distribute(expected_s, arguments.processes)
     minutes = sum(expected_s.values()) / PROCESSES / 60
-    print(f"Running {len(chosen)} test files, which takes about {max(minutes, 1):.0f} min on two cores.", flush=True)
+    estimate = "" if long else f", which takes about {max(minutes, 1):.0f} min on two cores"
+    print(f"Running {len(chosen)} test files{estimate}.", flush=True)
     options = [f"--whole={path}" for path in selection.whole]
-    options += [f"--level={level}"] * bool(level) + ["--exitfirst"] * arguments.exitfirst
-    options += [f"--allowed-skips={arguments.allowed_skips}"] * bool(arguments.allowed_skips)
+    options += [f"--level={level}"] * bool(level) + pytest_options(arguments)
     result = shards.run(ROOT, groups, options)
     for missing in missing_requirements(event.skip_reason for event in result.events):
         print(f"{missing.tests:5} skipped for {missing.name}: {missing.reason}")
@@ -90,7 +119,7 @@ def main() -> int:
     if untested := changes.untested(ROOT, changed, tested):
         print(f"No test ran for these changed files: {' '.join(untested)}")
     if arguments.record:
-        durations.save(result.events)
+        durations.save(result.events, levels=long or QUICK_LEVELS)
     return 0
 
 

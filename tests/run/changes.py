@@ -61,7 +61,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
 """For each entry of dqlite_py/, the directories and files of tests/ that test it."""
 
 TESTS_BY_TOP_LEVEL: Final[Mapping[str, str]] = {
-    ".github": "install",
+    ".github": "install run",
     "bench": "bench",
     "deploy": "install",
     "docs": "docs",

@@ -14,8 +14,10 @@ from typing import Final
 from tests.run.events import Event
 from tests.run.levels import QUICK_LEVELS
 
+ROOT: Final = Path(__file__).resolve().parents[2]
 RECORD: Final = Path(__file__).with_name("durations.csv")
 UNRECORDED_S: Final = 5.0
+UNRECORDED_LONG_S: Final = 60.0
 COLLECTION_S: Final = 0.1  # for each file, even if all its tests are deselected
 
 
@@ -39,20 +41,31 @@ def load(path: Path = RECORD) -> Costs:
     return costs
 
 
-def save(events: Iterable[Event], path: Path = RECORD) -> None:
-    """Replace the record with the durations of a run of all quick tests."""
+def save(events: Iterable[Event], path: Path = RECORD, levels: Sequence[str] = QUICK_LEVELS) -> None:
+    """Replace the record of these levels for the files of a run, and drop the files that no longer exist."""
     durations_s: dict[tuple[str, str], list[float]] = {}
     for event in events:
-        durations_s.setdefault((event.file, "core"), [])  # a file without quick tests costs nothing
-        if event.level in QUICK_LEVELS:
+        if "core" in levels:
+            durations_s.setdefault((event.file, "core"), [])  # a file without quick tests costs nothing
+        if event.level in levels:
             durations_s.setdefault((event.file, event.level), []).append(event.duration_s)
-    rows = [(*key, len(each), f"{sum(each):.1f}") for key, each in sorted(durations_s.items())]
+    files = {file for file, _ in durations_s}
+    costs = {
+        (file, level): cost
+        for file, cost_by_level in (load(path) if path.exists() else {}).items()
+        for level, cost in cost_by_level.items()
+        if (ROOT / file).exists() and not (file in files and level in levels)
+    }
+    costs |= {key: Cost(len(each), sum(each)) for key, each in durations_s.items()}
+    rows = [(*key, cost.tests, f"{cost.duration_s:.1f}") for key, cost in sorted(costs.items())]
     with path.open("w", newline="") as file:
         csv.writer(file, lineterminator="\n").writerows([("file", "level", "tests", "seconds"), *rows])
 
 
 def expected_s(costs: Costs, file: str, levels: Sequence[str]) -> float:
     """Return how long the tests of these levels in a file are expected to take."""
+    if "long" in levels and "long" not in costs.get(file, {}) and "mark.long" in (ROOT / file).read_text():
+        return UNRECORDED_LONG_S + expected_s(costs, file, QUICK_LEVELS)
     if file not in costs:
         return UNRECORDED_S
     return COLLECTION_S + sum(cost.duration_s for level, cost in costs[file].items() if level in levels)

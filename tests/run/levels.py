@@ -5,7 +5,7 @@
   the marker ``sampled`` runs with its first case only.
 - ``extended`` is what ``make test-all`` adds: the remaining seeds and cases, the other tests with
   servers, the tests with the marker ``extended``, and those of the test tools, such as jepsen/ and bench/.
-- ``long`` is what only ``--long`` and ``make release-check`` run: the tests with that marker.
+- ``long`` is what only ``--long`` runs: the tests with that marker. ``sampling`` selects among them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "core: `make test` runs it although it starts servers",
         "extended: `make test` leaves it out, and `make test-all` runs it",
         "sampled: `make test` runs its first case, and `make test-all` the others",
-        "long: runs only with --long, as in `make release-check`",
+        "long: runs only with --long, as in `make release-check` and `make nightly`",
     ):
         config.addinivalue_line("markers", marker)
 
@@ -88,9 +88,12 @@ def _declared_level(item: pytest.Item) -> str:
 
 def _sample_key(item: pytest.Item) -> tuple[str, str] | None:
     """Return a key that is equal for the cases of which only the first is a core test, if any."""
+    return (item.nodeid.partition("[")[0], "") if item.get_closest_marker("sampled") else seed_key(item)
+
+
+def seed_key(item: pytest.Item) -> tuple[str, str] | None:
+    """Return a key that is equal for the cases that differ only in ``seed``, or None without that parameter."""
     function = item.nodeid.partition("[")[0]
-    if item.get_closest_marker("sampled"):
-        return function, ""
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     if "seed" not in parameters:
         return None

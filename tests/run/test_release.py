@@ -1,16 +1,14 @@
-"""``make release-check`` covers every long test, reports each result, and resumes."""
+"""``make release-check`` and ``make nightly`` report each result, and resume."""
 
 from __future__ import annotations
 
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from tests.run import release
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.run import nightly, release
+from tests.run.checks import Check
 
 
 @pytest.fixture
@@ -22,7 +20,7 @@ def checkout(tmp_path):
 
 def checks(**commands):
     """Return checks that note their name in build/started before they run a shell command."""
-    return {name: ["sh", "-c", f"echo {name} >>build/started; {command}"] for name, command in commands.items()}
+    return {name: Check(["sh", "-c", f"echo {name} >>build/started; {command}"]) for name, command in commands.items()}
 
 
 def started(checkout):
@@ -37,7 +35,7 @@ def test_a_failure_stops_no_other_check_and_only_it_is_repeated(checkout, capsys
     planned = checks(a="true", b="echo the cause; test -e build/mended", c="true")
     assert release.main(checkout, planned, []) == 1
     assert verdicts(capsys) == {"a": "passed", "b": "FAILED", "c": "passed"}
-    assert (checkout / "build/release-check/b.log").read_text() == "the cause\n"
+    assert (checkout / "build/release-check/b.log").read_text().splitlines()[1:] == ["the cause"]
     (checkout / "build/mended").touch()
     assert release.main(checkout, planned, []) == 0
     assert started(checkout) == ["a", "b", "c", "b"]
@@ -84,10 +82,22 @@ def test_checks_can_be_selected_by_name(checkout, capsys):
         release.main(checkout, planned, ["a", "misspelled"])
 
 
-def test_the_checks_cover_every_test_file_and_name_existing_targets():
-    planned = release.all_checks(ROOT)
-    arguments = {argument for command in planned.values() for argument in command}
-    for path in (ROOT / "tests").rglob("test_*.py"):
-        assert "/".join(path.relative_to(ROOT).parts[:2]) in arguments
-    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(release.MAKE_TARGETS) <= set(targets)
+def test_changed_markdown_voids_only_the_checks_that_read_it(checkout, capsys):
+    planned = {"a": Check(["true"], reads_markdown=False), "b": Check(["true"])}
+    assert release.main(checkout, planned, []) == 0
+    for file, verdict in (("guide.md", "passed"), ("module.py", "not run")):
+        (checkout / file).touch()
+        assert release.main(checkout, planned, ["--status"]) == 1
+        assert verdicts(capsys) == {"a": verdict, "b": "not run"}
+
+
+def test_each_night_has_a_new_seed_with_which_it_resumes(checkout, capsys):
+    def planned(seed):
+        return checks(a=f"echo {seed} >>build/started", b="false")
+
+    assert [nightly.main(checkout, planned, []) for _ in range(2)] == [1, 1]
+    first, second = re.findall(r"SEED=(\d+)", capsys.readouterr().out)
+    assert nightly.main(checkout, planned, [f"--seed={first}"]) == 1
+    assert started(checkout) == ["a", first, "b", "a", second, "b", "b"]
+    with pytest.raises(SystemExit, match="2"):
+        nightly.main(checkout, planned, ["--status"])

@@ -36,6 +36,17 @@ def test_cases(case): pass
 """
 CORE = {"cases[x]", "in_process", "core_server", "random[a-0]", "random[b-0]"}
 EXTENDED = {"cases[y]", "slow", "server", "random[a-1]", "random[b-1]"}
+SEEDS = """
+import pytest
+
+@pytest.mark.regression_seeds(4)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+@pytest.mark.parametrize("kind", "ab")
+def test_random(kind, seed):
+    with open(kind, "a") as file:
+        print(seed, file=file)
+"""
+SAMPLING = ("-p", "tests.run.sampling", "--long")
 PASSING = "def test_passing(): pass"
 
 
@@ -73,6 +84,27 @@ def test_a_level_deselects_the_other_tests_and_skips_none(run, options, expected
     assert names(result, "passed") == expected
     assert names(result, "deselected") == (CORE | EXTENDED | {"long", "random[a-9]", "random[b-9]"}) - expected
     assert names(result, "skipped") == set()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [([], "0 1 2 3 4 5"), (["--seeds=2"], "0 1 2 4"), (["--seed-offset=100"], "0 101 102 103 4 105")],
+)
+def test_long_seeds_are_sampled_or_shifted_unless_they_found_a_defect(run, tmp_path, options, expected):
+    assert run(SEEDS, options=[*SAMPLING, *options]).is_success
+    assert [(tmp_path / kind).read_text().split() for kind in "ab"] == [expected.split()] * 2
+
+
+def test_a_failure_with_a_shifted_seed_prints_how_to_repeat_it(run, capsys):
+    assert not run(SEEDS + "    assert seed != 102", options=[*SAMPLING, "--seed-offset=100"]).is_success
+    assert "--seed-offset=100 'test_0.py::test_random[a-2]'" in capsys.readouterr().out
+
+
+def test_recording_one_level_keeps_the_others_and_drops_deleted_files(tmp_path):
+    record, file = tmp_path / "durations.csv", "tests/run/test_runner.py"
+    durations.save([Event(name, "passed", "core", 1.0) for name in (file, "tests/test_deleted.py")], record)
+    durations.save([Event(file, "passed", level, 7.0) for level in ("core", "long")], record, ["long"])
+    assert durations.load(record) == {file: {"core": durations.Cost(1, 1.0), "long": durations.Cost(1, 7.0)}}
 
 
 @pytest.mark.usefixtures("run")

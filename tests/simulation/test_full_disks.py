@@ -15,5 +15,6 @@ def test_members_survive_disks_that_fill_and_empty(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 140))
+@pytest.mark.regression_seeds(119)
 def test_members_survive_full_disks_for_longer(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["keep_row"]

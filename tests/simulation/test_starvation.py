@@ -33,6 +33,7 @@ def test_a_step_finishes_under_catalog_churn(tmp_path: Path, step: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [*range(2, 12), 4401])  # 4401 sends a request while a member joins
+@pytest.mark.regression_seeds(4401)
 def test_all_steps_finish_under_catalog_churn(tmp_path: Path, seed: int) -> None:
     assert set(STEPS) <= set(run(seed, tmp_path))
 

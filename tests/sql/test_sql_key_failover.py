@@ -61,6 +61,7 @@ class RetryingClients:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.regression_seeds(33)
 def test_writes_take_effect_once_and_in_order_across_failovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
