@@ -124,6 +124,19 @@ def test_no_two_test_modules_have_one_name() -> None:
     assert [name for name, times in names.items() if times > 1] == []
 
 
+def test_shared_code_is_not_imported_from_test_modules() -> None:
+    """``import *`` is allowed, because it runs a module's tests again with other fixtures."""
+    imported = [
+        (path, f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name)
+        for path, tree in parsed().items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+        if alias.name != "*"
+    ]
+    assert [(path, name) for path, name in imported if name.startswith("tests.") and ".test_" in name] == []
+
+
 def _has_fragile_repeat(item) -> bool:
     """Return whether a parsed pattern repeats, possessively, something that can fail halfway."""
     if isinstance(item, tuple) and item and item[0] is _parser.POSSESSIVE_REPEAT:
