@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import click
 import pytest
 
+from dqlite_py.cli.shell import csv_numbers
 from dqlite_py.cli.shell.csv_import import inspect_csv
 
 
@@ -108,3 +110,20 @@ def test_a_quoted_cell_with_tabs_and_lines_is_kept_unless_they_form_rows(tmp_pat
     assert second_column(tmp_path, f'a\tb\n1\t"{code}"\n') == ("TEXT", [code])
     (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {}).notes
     assert "line 2" in note
+
+
+def test_a_value_that_was_rounded_to_negative_zero_stays_a_number(tmp_path):
+    assert second_column(tmp_path, "a,b\nx,0.0\ny,-0.0\nz,-1.5\n")[0] == "REAL"
+
+
+def test_the_columns_of_a_wide_file_share_the_memory_for_comparing_numbers(tmp_path, monkeypatch):
+    monkeypatch.setattr(csv_numbers, "MAX_REMEMBERED_NUMBERS", 1000)
+    lines = [[f"c{column}" for column in range(100)], *([f"{row}.5"] * 100 for row in range(400))]
+    (tmp_path / "wide.csv").write_text("\n".join(map(",".join, lines)))
+    tracemalloc.start()
+    try:
+        inspect_csv(str(tmp_path / "wide.csv"), {})
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 3 << 20

@@ -216,7 +216,7 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
 def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
     """Classify the cells of each column, and note unusual rows. Raises InvalidInput if a row is too long."""
     width = len(sheet.column_names)
-    columns = [ColumnNumbers() for _ in range(width)]
+    columns = [ColumnNumbers(width) for _ in range(width)]
     short_rows = first_short_line = first_spanning_line = 0
     for row_number, (number, cells) in enumerate(sheet.rows(), 1):
         if any(cells[width:]):

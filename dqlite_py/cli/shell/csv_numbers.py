@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 MAX_REAL_DIGITS: Final = 15  # a float preserves this many
-MAX_REMEMBERED_NUMBERS: Final = 10_000  # of one column
+MAX_REMEMBERED_NUMBERS: Final = 200_000  # of all columns together
 
 
 class Form(Enum):
@@ -67,13 +67,14 @@ def form_of(cell: str) -> Form:
 class ColumnNumbers:
     """The forms of the cells in one column, from which its type follows."""
 
-    def __init__(self) -> None:
+    def __init__(self, column_count: int) -> None:
         self.examples: dict[Form, Example] = {}
         self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
         self.suggests_thousands = False  # other cells speak against a decimal mark in that cell
         self.merged: tuple[str, str] | None = None  # two cells that are the same number, such as 1.3 and 1.30
         self._loses_text_as_real = False
         self._cell_by_number: dict[float, str] = {}
+        self._max_numbers = MAX_REMEMBERED_NUMBERS // column_count
 
     def add(self, line_number: int, cell: str) -> None:
         """Record a cell of the column."""
@@ -88,9 +89,10 @@ class ColumnNumbers:
 
     def _compare_with_earlier(self, cell: str) -> None:
         known = self._cell_by_number
-        if (earlier := known.get(number := float(cell), cell)) != cell:
+        earlier = known.get(number := float(cell), cell)
+        if earlier.lstrip("-") != cell.lstrip("-"):  # rounding produces -0.0 beside 0.0
             self.merged = earlier, cell
-        elif len(known) < MAX_REMEMBERED_NUMBERS:
+        elif len(known) < self._max_numbers:
             known[number] = cell
 
     def sql_type(self, separator: str) -> str:
