@@ -83,7 +83,7 @@ class Sqlite3Emulation:
         if verb in CONTROL_VERBS:
             begins = level == "IMMEDIATE" if verb == "BEGIN" else verb == "SAVEPOINT" and not self.commits_on_release
         elif (pragma := analysis.pragma) and (pragma.is_deferral or self.session.session_state.stores(pragma)):
-            begins = False
+            begins = pragma.announces_writes and level == "SERIALIZABLE"
         elif level == "IMMEDIATE":
             begins = analysis.is_query or self.ddl_begins_transaction
         else:

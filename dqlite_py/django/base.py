@@ -82,7 +82,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         connection: dqlite_py.client.Connection = dqlite_py.client.connect(**conn_params)
         connection.emulation.commits_on_release = False  # a savepoint belongs to its atomic block
         connection.emulation.ddl_begins_transaction = True  # without autocommit, in every transaction mode
-        connection.session.policy = connection.session.policy._replace(inner_savepoint_requests_write_lock=True)
+        connection.session.policy = connection.session.policy._replace(
+            inner_savepoint_requests_write_lock=True, inner_begin_takes_write_lock=True
+        )
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection

@@ -38,6 +38,7 @@ _IDLE, _READING, _WRITING = State.IDLE, State.READING, State.WRITING
 # The size of a whole request may cause these errors, whichever statement reports them.
 WHOLE_REQUEST_CODES: Final = frozenset((SQLITE_FULL, SQLITE_TOOBIG))
 _DEFER_KEYS: Final = sql_pb2.Statement(sql="PRAGMA defer_foreign_keys = ON")
+_NO_OPERATION: Final = sql_pb2.Statement(sql="SELECT 1")
 _ALREADY_ABORTED_REASON: Final = "an earlier error or interruption ended it"
 
 
@@ -56,6 +57,7 @@ class Policy(NamedTuple):
     savepoint_takes_write_lock: bool = True
     # If true, a SAVEPOINT after a plain BEGIN takes the write lock if it can, so that later writes cannot conflict.
     inner_savepoint_requests_write_lock: bool = False
+    inner_begin_takes_write_lock: bool = False  # a BEGIN IMMEDIATE after a plain BEGIN, instead of failing
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
@@ -278,6 +280,8 @@ class Session:
         if self.temporary_tables.hold_id:
             await self.guarded(self.temporary_tables.keep_alive())
         if (pragma := analysis.pragma) is not None and (rows := self._run_local_pragma(pragma)) is not None:
+            if pragma.announces_writes and (self.state is _READING or begin) and self.session_state.is_writable:
+                await self._try_on_leader(self._defer_keys_on_leader())
             return rows
         if not analysis.is_query:
             if pragma is None or not pragma.is_deferral:
@@ -549,7 +553,9 @@ class Session:
             await (self.commit() if control.verb == "COMMIT" else self.rollback())
             return
         self.require_usable()
-        if control.verb == "BEGIN":
+        if control.takes_write_lock and self.state is _READING and self.policy.inner_begin_takes_write_lock:
+            await self._run_chunk(_NO_OPERATION, False, None)
+        elif control.verb == "BEGIN":
             await self.begin(takes_write_lock=control.takes_write_lock or begin is not None)
         elif self.state is _IDLE:
             if control.verb != "SAVEPOINT":
@@ -601,17 +607,18 @@ class Session:
         elif control.verb != "SAVEPOINT" and control.savepoint_key not in self._savepoints:
             raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
         elif control.verb == "SAVEPOINT" and self.policy.inner_savepoint_requests_write_lock:
-            await self._try_on_leader(statement)
+            await self._try_on_leader(self._in_transaction(analyze(statement.sql), [statement]))
         if self.state is _READING or self._began_with_savepoint or self._is_early:
             control.update_savepoints(self._savepoints)
 
-    async def _try_on_leader(self, savepoint: sql_pb2.Statement) -> None:
-        """Take the write lock and open a savepoint. If the leader refuses the lock, continue on the snapshot."""
+    async def _try_on_leader(self, operation: Awaitable[object]) -> None:
+        """Await an operation that takes the write lock. If the leader refuses the lock, continue without it."""
+        before = self.state
         try:
-            await self._in_transaction(analyze(savepoint.sql), [savepoint])
+            await self.guarded(operation)
         except exceptions.OperationalError as error:
             is_conflict = exceptions.is_locked(error) or error.sqlite_errorcode == SQLITE_BUSY_SNAPSHOT
-            if self.state is not _READING or not (is_conflict or exceptions.is_permission_denied(error)):
+            if self.state is not before or not (is_conflict or exceptions.is_permission_denied(error)):
                 raise
 
     def _is_outermost(self, name: str) -> bool:

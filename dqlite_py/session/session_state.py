@@ -125,6 +125,11 @@ class SessionState:
         values = {name: getattr(self.state, name) for name in CONNECTION_PRAGMAS} | {QUERY_ONLY: self.query_only}
         return values if self.state.HasField("foreign_keys") else values | {"foreign_keys": None}
 
+    @property
+    def is_writable(self) -> bool:
+        """Whether ``require_writable`` would succeed."""
+        return not (self.query_only or self.is_read_only)
+
     def require_writable(self, verb: str = "") -> None:
         """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``. ``verb`` is the statement's."""
         if self.query_only or self.is_read_only:

@@ -56,6 +56,11 @@ class Pragma(NamedTuple):
         return self.name == "defer_foreign_keys" and self.schema in {None, "main", "temp"}
 
     @property
+    def announces_writes(self) -> bool:
+        """Whether the pragma turns ``defer_foreign_keys`` on, which matters only to a transaction that writes."""
+        return self.is_deferral and self.is_on
+
+    @property
     def is_on_main(self) -> bool:
         """Whether the pragma names no schema, or ``main``."""
         return self.schema in {None, "main"}

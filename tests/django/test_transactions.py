@@ -149,6 +149,18 @@ def test_a_nested_block_that_reads_and_then_writes_makes_other_writers_wait(shop
     assert names(shop) == ["chair", "desk"]
 
 
+def test_begin_immediate_in_a_block_makes_other_writers_wait(shop: Any) -> None:
+    connections["other"].cursor().execute("PRAGMA busy_timeout = 0")
+    with transaction.atomic(), shop.cursor() as cursor:
+        cursor.execute("BEGIN IMMEDIATE")
+        with pytest.raises(OperationalError, match="database is locked"):
+            put(connections["other"], "lamp")
+        put(shop, "chair")
+        with pytest.raises(OperationalError, match="within a transaction"):
+            cursor.execute("BEGIN IMMEDIATE")
+    assert names(shop) == ["chair"]
+
+
 def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:
     with pytest.raises(OperationalError, match="changed"), transaction.atomic():
         assert names(shop) == []

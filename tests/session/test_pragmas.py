@@ -100,3 +100,26 @@ def test_defer_foreign_keys_lasts_until_the_end_of_the_next_transaction(connect,
         for sql in (one for statement in program for one in (statement, "PRAGMA defer_foreign_keys")):
             found, expected = (client.run(Step(0, "read", sql)) for client in clients)
             assert found.differences(expected) == [], sql
+
+
+@pytest.mark.parametrize(("level", "first"), [("DEFERRED", "BEGIN"), ("SERIALIZABLE", "SELECT 1")])
+def test_a_transaction_that_defers_foreign_keys_makes_other_writers_wait(connect, level, first):
+    connection, other = connect(isolation_level=level, foreign_keys=True), connect(busy_timeout_s=0)
+    connection.executescript(SCHEMA)
+    for sql in (first, DEFER, "SELECT * FROM book"):
+        connection.execute(sql)
+    with pytest.raises(sqlite3.OperationalError, match="database is locked"):
+        other.execute("DELETE FROM book")
+    for sql in (CHILD, PARENT, "COMMIT"):
+        connection.execute(sql)
+
+
+@pytest.mark.parametrize(("level", "first"), [("DEFERRED", "BEGIN"), ("SERIALIZABLE", "SELECT 1")])
+def test_foreign_keys_can_be_deferred_while_the_database_is_locked(connect, level, first):
+    connection, other = connect(isolation_level=level, foreign_keys=True, busy_timeout_s=0), connect()
+    other.executescript(f"{SCHEMA} BEGIN IMMEDIATE")
+    for sql in (first, DEFER, "PRAGMA busy_timeout = 30000"):
+        connection.execute(sql)
+    other.rollback()
+    for sql in (CHILD, PARENT, "COMMIT"):
+        connection.execute(sql)
