@@ -15,6 +15,7 @@ INTERRUPTED: Final = "interrupted"
 FUNCTION_FAILED: Final = "user-defined function raised exception"
 TEMPORARY_LOST: Final = "the temporary tables of this connection were lost"  # more text follows
 OVER_QUOTA: Final = "the database may have"  # part of an SQLITE_FULL message, to which the command line adds advice
+TRANSACTION_TOO_LARGE: Final = "transaction rolled back: the transaction changes more than"  # no reason up to 0.4.0
 UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
 NO_DATABASE: Final = "dqlite: no such database"
 KEY_FORGOTTEN: Final = "dqlite: the idempotency key is too old to tell whether its request took effect"
@@ -46,6 +47,8 @@ def reason_of_statement_error(code: int, message: str) -> Reason.ValueType:
     """Return the reason for a statement's error from a server that sends none. ``code`` is SQLite's."""
     if code == 4 and message.startswith(TEMPORARY_LOST):
         return Reason.TEMPORARY_LOST
+    if code == 18 and message.startswith(TRANSACTION_TOO_LARGE):
+        return Reason.TRANSACTION_TOO_LARGE
     return _BY_RESULT_CODE_AND_TEXT.get((code, message), Reason.NO_REASON)
 
 

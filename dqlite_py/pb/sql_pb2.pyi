@@ -46,6 +46,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """Execute has undone the whole request, but SQLite may have kept some changes of the failed
     statement, as it does for OR FAIL. Transact keeps them.
     """
+    TRANSACTION_TOO_LARGE: _Reason.ValueType  # 6
+    """Transact has rolled back the transaction, because it changes too many pages."""
     NO_DATABASE: _Reason.ValueType  # 20
     """For a gRPC status:"""
     KEY_FORGOTTEN: _Reason.ValueType  # 21
@@ -88,6 +90,8 @@ FAILED_HALFWAY: Reason.ValueType  # 5
 """Execute has undone the whole request, but SQLite may have kept some changes of the failed
 statement, as it does for OR FAIL. Transact keeps them.
 """
+TRANSACTION_TOO_LARGE: Reason.ValueType  # 6
+"""Transact has rolled back the transaction, because it changes too many pages."""
 NO_DATABASE: Reason.ValueType  # 20
 """For a gRPC status:"""
 KEY_FORGOTTEN: Reason.ValueType  # 21

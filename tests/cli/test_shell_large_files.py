@@ -71,6 +71,13 @@ def test_a_file_that_parts_cannot_help_changes_nothing(shell, tmp_path, content)
     assert count(shell) == 0
 
 
+def test_the_statements_before_an_oversized_first_transaction_are_not_committed(shell, tmp_path):
+    shell.connection.execute(INSERT)
+    with pytest.raises(dqlite_py.OperationalError, match="The file changed nothing"):
+        read(shell, tmp_path, f"DROP TABLE item;\nBEGIN;\nCREATE TABLE item (value);\n{INSERT * 5}COMMIT;\n")
+    assert count(shell) == 1
+
+
 def test_a_file_in_an_open_transaction_is_never_split(shell, tmp_path):
     shell.connection.execute("BEGIN")
     with pytest.raises(dqlite_py.OperationalError):

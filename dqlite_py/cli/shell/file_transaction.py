@@ -11,6 +11,7 @@ import click
 
 from dqlite_py.cli.shell.text_input import InvalidInput
 from dqlite_py.client import Connection, DataError, Error, OperationalError
+from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session.exceptions import OutcomeUnknown
 from dqlite_py.system.escaping import escape_controls
 
@@ -61,8 +62,7 @@ class FileTransaction:
 
     def needs_parts(self, error: BaseException) -> bool:
         """Return whether the server has rolled back the whole file for its size, and the file can be split."""
-        # A value that is too large raises the same error, but leaves the transaction usable.
-        is_too_large = isinstance(error, DataError) and not self._connection.session.has_usable_transaction
+        is_too_large = isinstance(error, DataError) and error.reason_code == Reason.TRANSACTION_TOO_LARGE
         return is_too_large and self._has_parts and not (self.is_nested or self._commits_parts or self._has_committed)
 
     def _commit_before(self, line_number: int) -> None:

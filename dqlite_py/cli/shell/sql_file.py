@@ -82,7 +82,7 @@ class _FileRunner:
         for (number, item), (_, following) in pairwise(chain(work, [(0, "")])):
             if not self._savepoints:
                 self._begin_line = number
-                self._end_part_before(item)
+                self._end_part()
             try:
                 self._run_item(item, is_last=following == "")
             except Error:
@@ -93,9 +93,11 @@ class _FileRunner:
                 self._begin_line, "the transaction that begins here has no COMMIT, so the file may be truncated"
             )
 
-    def _end_part_before(self, item: str | WriteBatch) -> None:
-        """Allow a commit where SQLite would make one, but only in a file that controls its transactions."""
-        self._has_own_transactions |= isinstance(item, str) and sqltext.analyze(item).control is not None
+    def _end_part(self) -> None:
+        """Allow a commit where SQLite would make one, but only after the file's first own transaction.
+
+        Otherwise a DROP TABLE before a dump would be committed, even if the dump is too large to follow.
+        """
         if self._has_own_transactions and not self._is_deferring and self._transaction.end_part(self._begin_line):
             self._has_unchecked_writes = self._must_keep_deferring = False
 
@@ -137,6 +139,7 @@ class _FileRunner:
     def _run_control(self, control: sqltext.TransactionControl, sql: str) -> None:
         """Run transaction control on savepoints. It never reaches the user's transaction or savepoints."""
         self._transaction.begin()
+        self._has_own_transactions = True
         execute, savepoints = self._connection.execute, self._savepoints
         if control.verb == "BEGIN":
             if savepoints:
