@@ -21,7 +21,7 @@ _TEMPORARY_DEFINITIONS: Final = "SELECT rootpage, CAST(sql AS BLOB) FROM temp.sq
 _NAME: Final = rb"""(?:[a-z_]\w*+|"[a-z_]\w*+"|`\w++`|\[\w++\])"""
 _COLUMN: Final = rb"\s*+%b\s*+(?:(?:asc|desc)\s*+)?" % _NAME
 _TABLE_OR_INDEX_ON_COLUMNS: Final = re.compile(
-    rb"create (?:table |(?:unique )?index %b\s++on\s++%b\s*+\(%b(?:,%b)*+\)\Z)" % (_NAME, _NAME, _COLUMN, _COLUMN)
+    rb"create (?:table |(?:unique )?index %b\s++on\s++%b\s*+\(%b(?>,%b)*+\)\Z)" % (_NAME, _NAME, _COLUMN, _COLUMN)
 )
 _SPECIAL_WORD: Final = re.compile(rb"as(?!\w)|fail|" + SERVER_TABLE_PREFIX.encode())
 
