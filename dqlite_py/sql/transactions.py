@@ -508,7 +508,7 @@ class LeaderTransactions:
         except TransactionEnded:
             return rolled_back_response()
         except RequestTooLarge:
-            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
+            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG, pb.TRANSACTION_TOO_LARGE)
 
     def interrupt(self, name: str, key: str) -> None:
         """Interrupt the running statement of the transaction with this idempotency key, if any."""
@@ -550,7 +550,7 @@ class LeaderTransactions:
         except (TransactionEnded, NotLeader):
             return rolled_back_response()
         except RequestTooLarge:
-            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
+            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG, pb.TRANSACTION_TOO_LARGE)
         return pb.TransactResponse(version=outcome.response.version)
 
 
@@ -677,11 +677,12 @@ def _run_batch(
 def rolled_back_response(
     reason: str = "it blocked other writers for too long, or the leader changed. Nothing was committed: retry",
     code: int = SQLITE_ABORT_ROLLBACK,
+    reason_code: pb.Reason.ValueType = pb.NO_REASON,
 ) -> pb.TransactResponse:
     """Return the error response to a request whose transaction has been rolled back.
 
     The default SQLite result ``code``, SQLITE_ABORT_ROLLBACK, tells the client that a retry of the
     transaction may succeed.
     """
-    error = whole_request_error(code, f"transaction rolled back: {reason}")
+    error = whole_request_error(code, f"transaction rolled back: {reason}", reason_code)
     return pb.TransactResponse(error=values.encode_error(error))

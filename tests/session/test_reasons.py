@@ -19,6 +19,7 @@ def test_the_sentences_that_released_drivers_match_are_unchanged():
         "INTERRUPTED": "interrupted",
         "FUNCTION_FAILED": "user-defined function raised exception",
         "TEMPORARY_LOST": "the temporary tables of this connection were lost",
+        "TRANSACTION_TOO_LARGE": "transaction rolled back: the transaction changes more than",
         "UNKNOWN_REQUEST": "a transaction begins once, and a request says what it wants",
         "NO_DATABASE": "dqlite: no such database",
         "OVER_QUOTA": "the database may have",
@@ -37,6 +38,11 @@ def test_a_reworded_error_keeps_its_reason():
     failure = CallFailed.from_status(GrpcError(Code.UNAVAILABLE, "an election is in progress", "NO_LEADER"))
     assert failure.copy().was_not_executed
     assert exceptions.is_locked(exceptions.from_statement_error(StatementError(code=5, reason=Reason.LOCK_TIMEOUT)))
+
+
+def test_an_oversized_transaction_has_a_reason_on_a_released_server():
+    error = StatementError(code=18, message=f"{released_errors.TRANSACTION_TOO_LARGE} 1024 MiB of pages")
+    assert exceptions.from_statement_error(error).reason_code == Reason.TRANSACTION_TOO_LARGE
 
 
 def test_a_reason_of_a_later_release_is_no_reason():
