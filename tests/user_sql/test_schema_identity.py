@@ -22,7 +22,7 @@ CHANGES = [
     "CREATE TRIGGER {other} AFTER DELETE ON {table} BEGIN SELECT changes(); END",
     'CREATE INDEX {other} ON {table} ("b" DESC, a)',
     "CREATE INDEX {other} ON {table} (lower(a))",
-    "CREATE INDEX {other} ON {table} (a||b)",
+    *["CREATE INDEX {other} ON {table} (a||b)", "DROP INDEX {other}"] * 2,
     "CREATE INDEX {other} ON {table} (a) WHERE (b > 0.1)",
     "ALTER TABLE {table} RENAME TO t0",
     "ALTER TABLE {table} ADD c AS (a + 1)",
