@@ -53,6 +53,7 @@ from bench.k3s import rounds as k3s_rounds
 from bench.k3s.cluster import installed_disks
 from bench.k3s.plot import write_plot
 from bench.kubernetes_cluster import Objects
+from bench.overload import OverloadPlan, overload_report
 from bench.plots import can_plot, write_plots
 from bench.profiling import KUBERNETES, ProfiledLoad, profile_report
 from bench.pysyncobj_peer import measure as measure_pysyncobj
@@ -312,6 +313,16 @@ def run_kubernetes(arguments: argparse.Namespace) -> int:
     return 1 if results["failed"] else 0
 
 
+def run_overload(arguments: argparse.Namespace) -> int:
+    plan = OverloadPlan(arguments.factor, arguments.seconds, arguments.deadline, arguments.bytes)
+    try:
+        print(overload_report(chosen_products(arguments), plan, arguments.rounds, log_progress))
+    except FAILURES as error:
+        log_progress(str(error))
+        return 1
+    return 0
+
+
 def run_small_machines(arguments: argparse.Namespace) -> int:
     try:
         if arguments.rounds < 2:
@@ -528,6 +539,17 @@ def add_k3s_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
     subparser.add_argument("--out", type=Path, default=results)
 
 
+def add_overload_arguments(subparser: argparse.ArgumentParser) -> None:
+    plan = OverloadPlan()
+    subparser.set_defaults(command=run_overload)
+    subparser.add_argument("--rounds", type=positive_integer, default=3)
+    subparser.add_argument("--factor", type=positive_number, default=plan.factor, help="multiple of the capacity")
+    subparser.add_argument("--seconds", type=positive_number, default=plan.seconds, help="duration of the overload")
+    subparser.add_argument("--deadline", type=positive_number, default=plan.deadline_s, help="of a put, in seconds")
+    subparser.add_argument("--bytes", type=positive_integer, default=plan.size_bytes, help="size of a value")
+    add_product_arguments(subparser, "dqlite,etcd-newer")
+
+
 def add_kubernetes_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     objects = Objects()
     subparser.set_defaults(command=run_kubernetes)
@@ -641,6 +663,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--megabytes", type=int, default=1024)
     subparser.add_argument("--elsewhere", type=Path, help="a directory on another disk, for two servers")
     subparser.add_argument("--out", type=Path, default=results)
+    add_overload_arguments(commands.add_parser("overload", help="send more puts than a cluster can execute"))
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
     subparser = commands.add_parser("links", help="measure puts by round-trip time and cluster size")
     subparser.set_defaults(command=run_links)

@@ -50,6 +50,7 @@ type history struct {
 	Events        []event            `json:"events,omitempty"`
 	Reads         []read             `json:"reads,omitempty"`
 	Listed        map[string]version `json:"listed,omitempty"`
+	Puts          []putOutcome       `json:"puts,omitempty"`
 	ExpiredLeases []string           `json:"expired_leases,omitempty"`
 }
 

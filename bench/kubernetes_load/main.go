@@ -33,11 +33,12 @@ const (
 
 // A command runs its parts in the order of the fields, except that a compaction runs beside the writers.
 type command struct {
-	Leases  []int64 `json:"leases"`  // the TTLs of leases to hold from now on
-	Compact int64   `json:"compact"` // the revision to compact to
-	Writers int     `json:"writers"`
-	Seconds float64 `json:"seconds"`
-	List    bool    `json:"list"` // read all objects, and the keys of the leases
+	Leases  []int64  `json:"leases"`  // the TTLs of leases to hold from now on
+	Compact int64    `json:"compact"` // the revision to compact to
+	Writers int      `json:"writers"`
+	Seconds float64  `json:"seconds"`
+	List    bool     `json:"list"` // read all objects, and the keys of the leases
+	Puts    *putLoad `json:"puts"`
 }
 
 type generator struct {
@@ -115,7 +116,7 @@ func (g *generator) run(c command) {
 			check(err, "compact")
 		})
 	}
-	g.update(c.Writers, time.Duration(c.Seconds*float64(time.Second)))
+	g.update(c.Writers, duration(c.Seconds))
 	compaction.Wait()
 	if c.List {
 		for _, r := range g.resources {
@@ -124,6 +125,9 @@ func (g *generator) run(c command) {
 		for _, held := range g.leases {
 			held.verify()
 		}
+	}
+	if c.Puts != nil {
+		g.runPuts(*c.Puts)
 	}
 }
 
