@@ -110,12 +110,14 @@ def test_requests_of_grpc_go_share_a_head_although_their_timeouts_differ() -> No
 @pytest.mark.parametrize(
     ("sent", "parsed"),
     [
+        (b"100001u", b"101m"),
+        (b"999999u", b"1000m"),
         (b"1000000u", b"1000m"),
         (b"1000001u", b"1010m"),
         (b"9999999u", b"10000m"),
         (b"10000001u", b"10100m"),
         (b"99999999u", b"100000m"),
-        *((same, same) for same in (b"999999u", b"00999999u", b"99999999n", b"123456789u", b"1234_567u", b"1234567m")),
+        *((same, same) for same in (b"99999u", b"00999999u", b"99999999n", b"123456789u", b"1234_567u", b"1234567m")),
     ],
 )
 def test_only_long_timeouts_are_rounded_and_never_down(sent: bytes, parsed: bytes) -> None:

@@ -16,7 +16,7 @@ _CONNECTION_SPECIFIC = frozenset({b"connection", b"proxy-connection", b"keep-ali
 _NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE = re.compile(rb"[\x00\r\n]|^[ \t]|[ \t]$")
 _DIGITS = re.compile(rb"[0-9]{1,19}")
-_LONG_TIMEOUT = re.compile(rb"[1-9][0-9]{6,7}u")  # 1 to 100 s, in microseconds
+_LONG_TIMEOUT = re.compile(rb"[1-9][0-9]{5,7}u")  # 0.1 to 100 s, in microseconds
 
 # Limits of the caches of valid input: about 500 kB per connection at most.
 MAX_CACHED_HEADS = 64
@@ -119,15 +119,14 @@ class RequestHeadParser:
 
 
 def _round_grpc_timeout(fields: HeaderFields) -> HeaderFields:
-    """Round a ``grpc-timeout`` of 1 to 100 s in microseconds up to three significant digits.
+    """Round a ``grpc-timeout`` of 0.1 to 100 s in microseconds up to three significant digits.
 
     grpc-go sends the remaining time, so no two of its requests would have equal headers and share a
-    ``RequestHead``. Shorter timeouts stay exact: if the client's reset arrived before the server's
-    deadline, it would count against the rate limit on resets.
+    ``RequestHead``.
     """
     for at, (name, value) in enumerate(fields):
         if name == b"grpc-timeout" and _LONG_TIMEOUT.fullmatch(value):
-            step_ms = 10 if len(value) == len(b"1000000u") else 100
+            step_ms = 10 ** (len(value) - len(b"100000u"))
             steps = -(-int(value[:-1]) // (step_ms * 1000))
             return (*fields[:at], (name, b"%dm" % (steps * step_ms)), *fields[at + 1 :])
     return fields

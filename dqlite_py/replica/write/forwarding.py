@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
+from dqlite_py.peers.contract import CALL_DEADLINE_VERSION
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
@@ -18,6 +20,8 @@ from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
 
 FORWARD_WRITE_CALL: Final = "write"
+# For a write whose call carries its client's deadline, and not merely this member's timeout.
+FORWARD_SHEDDABLE_WRITE_CALL: Final = "sheddable-write"
 _INDEX_BYTES: Final = 8
 
 
@@ -51,6 +55,7 @@ class WriteForwarder:
         self._timeout_s = env.limits.request_timeout_s
         # Committed writes by the log index that must be applied first. ``release_overdue`` limits their age.
         self._unapplied: dict[int, _CommittedWrites] = {}
+        self._notified_indexes: dict[int, int] = {}  # by member, so that a batch causes one commit notice
 
     # --- on a follower ----------------------------------------------------------------------
     def has_room(self, leader_id: int) -> bool:
@@ -73,7 +78,10 @@ class WriteForwarder:
         drops it if it is still queued at the deadline of the current request.
         """
         payload = self._machine.encode_command(command)
-        call = self._transport.start_call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
+        method = FORWARD_WRITE_CALL
+        if time_left_s() < timeout_s and self._transport.protocol_version_with(leader_id) >= CALL_DEADLINE_VERSION:
+            method = FORWARD_SHEDDABLE_WRITE_CALL
+        call = self._transport.start_call(leader_id, method, payload, timeout_s)
         write: Promise[Any] = Promise()
         window = self._window
         if window.leader_id != leader_id:  # an unreachable former leader must not hold up the new one
@@ -125,5 +133,8 @@ class WriteForwarder:
         return write.then(partial(self._encode_response, member_id))
 
     def _encode_response(self, member_id: int, result: Any) -> bytes:
-        self._driver.send_commit_index(member_id)  # that member waits until it has applied the entry
-        return self._applied.index.to_bytes(_INDEX_BYTES, "big") + self._machine.encode_result(result)
+        index = self._applied.index
+        if self._notified_indexes.get(member_id) != index:
+            self._notified_indexes[member_id] = index
+            self._driver.send_commit_index(member_id)  # that member waits until it has applied the entry
+        return index.to_bytes(_INDEX_BYTES, "big") + self._machine.encode_result(result)

@@ -31,7 +31,7 @@ from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
-from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
+from dqlite_py.replica.write.forwarding import FORWARD_SHEDDABLE_WRITE_CALL, FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
 
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
@@ -126,17 +126,21 @@ class LeaderRouter:
         """Pass ``command`` to the current leader once."""
         leader_id = self._raft.leader_id
         if leader_id == self._member_id:
-            return self._submit(command, command.size_bytes, deadline_s)
+            return self._submit(command, command.size_bytes, deadline_s, may_shed=True)
         if leader_id == 0:
             raise NoLeader
         timeout_s = _LONG_WRITE_TIMEOUT_S if command.may_run_long else max(0.0, deadline_s - self._clock.now_s())
         return self.forwarder.forward(leader_id, command, timeout_s)
 
-    def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
+    def _submit(
+        self, command: Any, size_bytes: int, deadline_s: float | None = None, *, may_shed: bool = False
+    ) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        return pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step)
+        return pipeline.submit(
+            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step, may_shed=may_shed
+        )
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -196,8 +200,9 @@ class LeaderRouter:
 
     def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
-        if method == FORWARD_WRITE_CALL:
-            write = self._submit(self._machine.decode_command(payload), len(payload))
+        may_shed = method == FORWARD_SHEDDABLE_WRITE_CALL
+        if may_shed or method == FORWARD_WRITE_CALL:
+            write = self._submit(self._machine.decode_command(payload), len(payload), may_shed=may_shed)
             return self.forwarder.respond_when_committed(from_id, write)
         handler = self._handlers.get(method)
         if handler is None:

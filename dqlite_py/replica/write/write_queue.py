@@ -17,13 +17,19 @@ from dqlite_py.errors import (
     DqliteError,
     RequestTimeout,
     TooManyRequests,
+    WriteShed,
 )
 from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage.hosted_database import WriteRequest
+from dqlite_py.replica.write.overload import OverloadDetector
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, StatementError
+
+# Under overload, a batch takes this fraction of the queue, so that it is committed well within the margin.
+_OVERLOAD_BATCH_DIVISOR = 8
+_MIN_OVERLOAD_BATCH_COMMANDS = 16
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:
@@ -45,6 +51,11 @@ def fail_promise(promise: Promise[Any], error: Exception) -> None:
         promise.set_exception(error)
 
 
+def _fail_as_shed(requests: list[WriteRequest]) -> None:
+    for request in requests:
+        fail_promise(request.promise, WriteShed())
+
+
 def database_locked_error() -> StatementError:
     """Return the error for a request whose busy timeout has passed. Programs compare its text."""
     return StatementError(code=SQLITE_BUSY, message=released_errors.LOCKED, statement=0, offset=-1)
@@ -59,23 +70,32 @@ class WriteQueue:
         self._timeout_s = limits.request_timeout_s
         self.waiting: deque[WriteRequest] = deque()
         self.size_bytes = 0
+        self.overload = OverloadDetector(limits.max_batches_in_flight)
 
     def add(
-        self, command: Any, size_bytes: int, deadline_s: float | None = None, busy_deadline_s: float = math.inf
+        self,
+        command: Any,
+        size_bytes: int,
+        deadline_s: float | None = None,
+        busy_deadline_s: float = math.inf,
+        *,
+        may_shed: bool = False,
     ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
         ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too.
+        With ``may_shed``, a command that has such a deadline can fail with WriteShed; see ``take_batch``.
         """
         limits = self._limits
         if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
             raise TooManyRequests
         promise: Promise[Any] = Promise()
-        now_s = self._clock.now_s()
+        now_s, left_s = self._clock.now_s(), time_left_s()
         if deadline_s is None:
             deadline_s = now_s + self._timeout_s
+        client_timeout_s = left_s if may_shed else math.inf
         self.waiting.append(
-            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + time_left_s())
+            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + left_s, client_timeout_s)
         )
         self.size_bytes += size_bytes
         return promise
@@ -106,11 +126,14 @@ class WriteQueue:
 
         The batch has at most ``max_commands`` commands. Their total size is at most
         ``max_batch_bytes``, unless the batch is a single command. Commands whose caller's deadline has
-        passed fail with RequestTimeout instead.
+        passed fail with RequestTimeout instead. Under overload, those with too little time left fail with
+        WriteShed.
         """
         taken: list[WriteRequest] = []
         size_bytes = 0
         waiting, now_s = self.waiting, self._clock.now_s()
+        if self.overload.margin_s:
+            max_commands = min(max_commands, self._shed(now_s))
         while waiting and len(taken) < max_commands:
             if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
                 break
@@ -124,7 +147,31 @@ class WriteQueue:
                 continue
             size_bytes += request.size_bytes
             taken.append(request)
+        if not waiting and self.overload.late_batches:
+            self.overload.reset()
         return taken
+
+    def _shed(self, now_s: float) -> int:
+        """Fail the commands that are too close to their deadline, and return the size for the next batch.
+
+        If that would leave no command, the load has ended, and they all keep their chance.
+        """
+        waiting, earliest_s = self.waiting, now_s + self.overload.margin_s
+        kept: list[WriteRequest] = []
+        doomed: list[WriteRequest] = []
+        for request in waiting:
+            is_doomed = request.caller_deadline_s < earliest_s and request.client_timeout_s < math.inf
+            (doomed if is_doomed else kept).append(request)
+        if not kept:
+            self.overload.reset()
+            return len(waiting)
+        if doomed:
+            self.overload.record_shedding(now_s)
+            waiting.clear()
+            waiting.extend(kept)
+            self.size_bytes -= sum(request.size_bytes for request in doomed)
+            asyncio.get_running_loop().call_soon(_fail_as_shed, doomed)
+        return max(_MIN_OVERLOAD_BATCH_COMMANDS, len(kept) // _OVERLOAD_BATCH_DIVISOR)
 
     def requeue(self, taken: list[WriteRequest]) -> None:
         """Put requests back at the front of the queue, in their original order."""
@@ -137,6 +184,7 @@ class WriteQueue:
         for request in self.waiting:
             fail_promise(request.promise, error())
         self.waiting.clear()
+        self.overload.reset()
         self.size_bytes = 0
 
 
