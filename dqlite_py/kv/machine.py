@@ -35,11 +35,12 @@ from dqlite_py.kv.commands import (
     encode_kv_metadata,
     has_multiple_operations,
 )
+from dqlite_py.kv.page_rows import AppliedPuts
 from dqlite_py.kv.range_pins import RevisionPinRegistry
 from dqlite_py.kv.store import FIRST_REVISION, NEVER_COMPACTED, UNBOUNDED_ID, RevisionView, get_meta
 from dqlite_py.kv.validation import has_put
 from dqlite_py.pb import rpc_pb2, sql_pb2
-from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.contract import PageImages, SqlConnection
 
 WriterStateMark = tuple[int, int, int, int, AlarmSet, int, int, AuthState, int]
 LeaseChanges = Sequence[tuple[int, int]] | None
@@ -109,6 +110,7 @@ class EtcdStateMachine:
         self.range_pins = RevisionPinRegistry()
         self.has_schema = False
         self._revision_listeners: list[Callable[[int], None]] = []
+        self._put_listeners: list[Callable[[AppliedPuts], None]] = []
         self._lease_listeners: list[Callable[[LeaseChanges], None]] = []
         self._compaction_listeners: list[Callable[[], None]] = []
         self._execute: dict[KvCommandKind, Callable[[SqlConnection, Any], Any]] = {
@@ -141,6 +143,13 @@ class EtcdStateMachine:
     def subscribe_revision(self, callback: Callable[[int], None]) -> None:
         """Call ``callback(revision)`` whenever the committed revision advances; it must be fast."""
         self._revision_listeners.append(callback)
+
+    def subscribe_puts(self, callback: Callable[[AppliedPuts], None]) -> None:
+        """Pass applied log entries that only put keys to ``callback``, before the revision advances.
+
+        An entry is left out if its pages are not at hand.
+        """
+        self._put_listeners.append(callback)
 
     def subscribe_leases(self, callback: Callable[[LeaseChanges], None]) -> None:
         """Register ``callback`` to receive each applied log entry's lease grants and revocations.
@@ -411,7 +420,7 @@ class EtcdStateMachine:
         """
         self.compact_revision = max(self.compact_revision, decode_kv_metadata(note).compact_revision)
 
-    def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
+    def on_applied(self, index: int, note: bytes, pages: PageImages = ()) -> None:  # noqa: ARG002 (required by the interface)
         """Update the committed state from an applied entry's metadata, and notify subscribers."""
         decoded = decode_kv_metadata(note)
         self.has_schema = True
@@ -420,7 +429,11 @@ class EtcdStateMachine:
         if decoded.auth_version is not None:
             self.auth.on_applied(decoded.auth_version)
         self.downgrade_target = decoded.downgrade_target
-        self.operation_counts = OperationCounts(*map(add, self.operation_counts, decoded.operation_counts))
+        counts = decoded.operation_counts
+        self.operation_counts = OperationCounts(*map(add, self.operation_counts, counts))
+        if pages and counts.puts and not counts.deletes and decoded.revision > self.revision:
+            for on_puts in self._put_listeners:
+                on_puts(AppliedPuts(self.revision + 1, decoded.revision, counts.puts, pages))
         self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
         if decoded.leases is None or decoded.leases:
             ahead = self._unapplied_lease_changes

@@ -672,16 +672,16 @@ class Database:
         """Return whether the latest commit has reduced the number of pages."""
         return self._position.page_count < self.deltas.latest_commit_start.page_count
 
-    def append_entry_pages_to_wal(self, data: bytes) -> CorruptFile | None:
+    def append_entry_pages_to_wal(self, data: bytes) -> FrameBatch | CorruptFile:
         """Decode the pages of a committed Raft log entry, and append them to the WAL.
 
-        Returns an error if a page could not be reconstructed from its delta, and otherwise None.
+        Returns the pages, or an error if one could not be reconstructed from its delta.
         """
         batch = self.deltas.decode(data, self._position)
         self.inject_commit(batch)
         lost = next((number for number, image in batch.pages if not image), 0)
         if not lost:
-            return None
+            return batch
         size_bytes = self._file.xFileSize()
         if lost * self.page_size > size_bytes:
             detail = f"the file has only {size_bytes} bytes, and page {lost} is missing"

@@ -14,6 +14,7 @@ from dqlite_py.kv.range_encoding import (
     VARINT_TABLE,
     VARINT_TABLE_SIZE,
     encode_key_value,
+    encode_varint,
     field_header,
 )
 from dqlite_py.kv.revision_scan import RETRIABLE_READ_ERRORS, RowSpan
@@ -158,7 +159,7 @@ class HistoryReader:
     def _encode_row(self, session: SqlConnection, row: tuple[Any, ...], *, with_prev_kv: bool) -> bytes:
         key, revision, created, kind, encoded = _stored_event(row)
         previous = self.previous_key_value(session, key, revision) if with_prev_kv and created != revision else None
-        return _encode_event(kind, encoded, b"" if previous is None else encode_message_field(_PREV_KV_TAG, previous))
+        return encode_event(kind, encoded, previous)
 
     def read_watched_events(
         self, session: SqlConnection, is_watched: Callable[[bytes], object], first: int, last: int
@@ -232,7 +233,7 @@ def encode_message_field(tag: bytes, data: bytes) -> bytes:
     This is done by hand because protobuf copies a message to nest it, which costs several times as
     much.
     """
-    return field_header(tag, len(data)) + data
+    return tag + encode_varint(len(data)) + data
 
 
 @cache
@@ -247,19 +248,21 @@ def _put_event_prefixes() -> tuple[bytes, ...]:
     )
 
 
-def _encode_event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
+def encode_event(kind: int, encoded: bytes, previous: bytes | None = None) -> bytes:
     """Serialize one watch event as an ``events`` field of a WatchResponse.
 
-    ``encoded`` is the event's serialized KeyValue, and ``previous`` is its serialized ``prev_kv``
-    field, if any. Their bytes are copied only once.
+    ``encoded`` is the event's serialized KeyValue, and ``previous`` is the key's previous
+    one, if any. Their bytes are copied only once.
     """
     size_bytes = len(encoded)
     if kind == PUT_EVENT and not previous and size_bytes < VARINT_TABLE_SIZE:  # the common case
         return _put_event_prefixes()[size_bytes] + encoded
-    head = field_header(_KV_TAG, size_bytes)
+    head = _KV_TAG + encode_varint(size_bytes)
     if kind == DELETE_EVENT:
         head = _DELETE_TYPE_FIELD + head
-    return b"".join((field_header(_EVENT_TAG, len(head) + size_bytes + len(previous)), head, encoded, previous))
+    middle, previous = (_PREV_KV_TAG + encode_varint(len(previous)), previous) if previous else (b"", b"")
+    length = encode_varint(len(head) + size_bytes + len(middle) + len(previous))
+    return b"".join((_EVENT_TAG, length, head, encoded, middle, previous))
 
 
 class EncodedEvent(NamedTuple):
@@ -326,12 +329,12 @@ def read_event_chunk(
         if not encoded:
             size += len(key) + ROW_OVERHEAD_BYTES
             continue
-        plain = _encode_event(kind, encoded)
+        plain = encode_event(kind, encoded)
         full = plain if watch_filter.with_prev_kv else None
         if watch_filter.with_prev_kv and created != revision > prev_kv_floor:
             previous = history.previous_key_value(session, key, revision)
             if previous is not None:
-                full = _encode_event(kind, encoded, encode_message_field(_PREV_KV_TAG, previous))
+                full = encode_event(kind, encoded, previous)
         changes.append(_new(EncodedEvent, (revision, key, kind, plain, full)))
         size += len(full or plain)
     return EventChunk(changes, last + 1)

@@ -1,7 +1,8 @@
 """The watch hub, which delivers committed changes to all watchers on one member.
 
-The hub reads each new revision from the database once, finds the watchers whose ranges match, and
-queues responses on their streams. If a stream's queue is full, the hub stops sending new events to
+The hub reads each new revision once, from its log entry or the database,
+finds the watchers whose ranges match, and queues responses on their streams.
+If a stream's queue is full, the hub stops sending new events to
 the affected watcher. That watcher is then *unsynced*, and later catches up from the database. A
 slow client therefore delays no other client, and memory does not grow with its lag.
 """
@@ -17,12 +18,14 @@ from typing import TypeVar
 
 from dqlite_py.errors import ServerStopped
 from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.page_rows import AppliedPuts
 from dqlite_py.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 from dqlite_py.seams import Random
+from dqlite_py.watch.entry_events import MAX_ENTRY_PAGES, MAX_ENTRY_PUTS, EntryEvents
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
     HEADER_TAG,
@@ -93,6 +96,7 @@ class WatchHub:
         self._replica = replica
         self.machine = machine
         self._history = history
+        self._entries = EntryEvents(replica, history)
         self.limits = limits
         self._random = random
         self._index: WatcherIndex[Watcher] = WatcherIndex()
@@ -131,6 +135,11 @@ class WatchHub:
             self.delivered_revision = self.machine.revision  # no watchers, so do not wake the task
         else:
             self._new_revision.set()
+
+    def on_puts(self, entry: AppliedPuts) -> None:
+        """Offer the hub an applied log entry, so that it need not read those revisions from the database."""
+        if self._index.watcher_count and entry.put_count <= MAX_ENTRY_PUTS and len(entry.pages) <= MAX_ENTRY_PAGES:
+            self._entries.pending.append(entry)
 
     async def run(self) -> None:
         """Deliver events until cancelled, then end every open stream with ServerStopped."""
@@ -342,6 +351,7 @@ class WatchHub:
                 if self.delivered_revision < self.machine.revision:
                     await asyncio.sleep(0)
             self._new_revision.clear()
+            self._entries.pending.clear()
             self._is_idle = True
             await self._new_revision.wait()
             self._is_idle = False
@@ -359,7 +369,12 @@ class WatchHub:
             self.delivered_revision = last
             return
         try:
-            chunk = await self._read_new_events(first, last)
+            chunk = self._entries.take(
+                first,
+                self.machine.compact_revision,
+                self._index.groups_for_key,
+                with_prev_kv=self._prev_kv_watchers > 0,
+            ) or await self._read_new_events(first, last)
         except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:

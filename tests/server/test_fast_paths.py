@@ -167,7 +167,21 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
     yield comparable(client.hash_kv())
 
 
+def live_watch_program(server: ServerProcess, rng: Random) -> Iterator[object]:
+    client, lease = server.client, rng.randrange(1, 1 << 62)
+    delivered = client.grant(3600, lease).header.revision
+    with client.watch(TIMEOUT_S) as watch:
+        watch.watch_key(*ALL_KEYS.values(), prev_kv=True)
+        for _ in range(60):
+            revision = random_write(client, rng, lease).header.revision
+            while delivered < revision:
+                events = next(watch).events
+                delivered = events[-1].kv.mod_revision
+                yield from events
+
+
 PROGRAMS: dict[Program, set[str]] = {
+    live_watch_program: {"entry-events"},
     driver_program: {"grpc", "inline-query", "query-cache", "merged-inserts"},
     http_program: {"http1", "single-read", "single-write"},
     etcd_program: {

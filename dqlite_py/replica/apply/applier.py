@@ -115,7 +115,7 @@ class EntryApplier:
         if batch is None:
             return False
         self._applied.advance(index)
-        hosted.machine.on_applied(index, batch.metadata)
+        hosted.machine.on_applied(index, batch.metadata, batch.pages)
         batch.on_commit(batch)
         if hosted.db.has_overflow_frames:
             self._checkpointer.request_checkpoint()
@@ -359,14 +359,13 @@ class EntryApplier:
                 hosted.machine.before_apply(content.metadata)
         if hosted.partial_indexes is not None:
             await self._inject_parts(hosted, hosted.partial_indexes)
-        if needed:
-            await hosted.inject_frames(needed)
+        pages = await hosted.inject_frames(needed) if needed else {}
         for entry, content in run:
             self._advance(entry.index)
             if entry.index <= hosted.base_index:
                 hosted.skip_checkpointed_entry(entry.index, content)
             elif hosted.is_sql_open:
-                hosted.machine.on_applied(entry.index, content.metadata)
+                hosted.machine.on_applied(entry.index, content.metadata, pages.get(entry.index, ()))
         return position + len(run)
 
     def _collect_run(

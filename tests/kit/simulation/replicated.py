@@ -71,7 +71,7 @@ def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> Ba
         deltas = leader.deltas.encode(outcome.batch)
         leader.set_committed(outcome.position)
         for follower in followers:
-            assert not follower.append_entry_pages_to_wal(deltas)
+            assert not isinstance(follower.append_entry_pages_to_wal(deltas), Exception)
     return outcome
 
 
