@@ -1,92 +1,140 @@
-"""Elections while the members' event loops are overloaded."""
+"""An overloaded leader sheds writes that would be late, but none of a burst that it can serve in time."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from pathlib import Path
+from random import Random
+from typing import NamedTuple
+from unittest import mock
 
 import pytest
 
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
-from tests.kit.simulation.loop import run_virtual
+from dqlite_py.errors import DqliteError, WriteShed
+from dqlite_py.loop.deadlines import RequestDeadline
+from dqlite_py.replica.write.overload import OverloadDetector
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
+from tests.replica.backlog_scenes import versions
 
-SILENCE_TIMEOUTS = 3
-"""A silence of this many election timeouts normally causes an election."""
-
-
-async def stall_repeatedly(cluster: SimCluster, stalls: int) -> None:
-    for _ in range(stalls):
-        asyncio.get_running_loop().stall(5 * cluster.limits.tick_interval_s)
-        await asyncio.sleep(5 * cluster.limits.tick_interval_s)
-
-
-async def survives_silence(cluster: SimCluster) -> bool:
-    """Cut the leader off for a while, and return whether it still leads in the same term."""
-    leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
-    term = leader.replica.term
-    cluster.network.pause(leader.name)
-    await asyncio.sleep(SILENCE_TIMEOUTS * cluster.limits.election_timeout_s)
-    cluster.network.resume(leader.name)
-    await cluster.settle()
-    return (cluster.leader, leader.replica.term) == (leader, term)
+BATCH_COMMANDS, BATCH_S = 8, 0.1
+CAPACITY_PER_S = BATCH_COMMANDS / BATCH_S
+LIMITS = replace(SMALL_LIMITS, max_batch_commands=BATCH_COMMANDS, max_inline_job_bytes=0)
 
 
+class Outcome(NamedTuple):
+    key: bytes
+    taken_s: float
+    error: DqliteError | None
+
+
+class Load:
+    """Open-loop puts on a cluster that executes about ``CAPACITY_PER_S``."""
+
+    def __init__(self, cluster: SimCluster, seed: int) -> None:
+        self.rng = Random(seed)
+        self.members = cluster.members
+        self._cluster = cluster
+        self.set_batch_time(BATCH_S)
+
+    def set_batch_time(self, batch_s: float) -> None:
+        slow_down(leader_of(self._cluster), "writer", batch_s)
+
+    async def run(self, count: int, seconds: float, timeout_s: float) -> list[Outcome]:
+        """Start ``count`` puts at random times within ``seconds``."""
+        rng = self.rng
+        puts = [(rng.choice(self.members), b"k" + rng.randbytes(8), rng.uniform(0, seconds)) for _ in range(count)]
+        return await asyncio.gather(*(self._put(*one, timeout_s) for one in puts))
+
+    async def overload(self, seconds: float) -> list[Outcome]:
+        return await self.run(round(2 * CAPACITY_PER_S * seconds), seconds, 1.0)
+
+    async def _put(self, member: SimReplica, key: bytes, delay_s: float, timeout_s: float) -> Outcome:
+        await asyncio.sleep(delay_s)
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        try:
+            with RequestDeadline(timeout_s):
+                await put(member, key)
+        except DqliteError as error:
+            return Outcome(key, now_s() - began_s, error)
+        return Outcome(key, now_s() - began_s, None)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("target", ["all", "leader", "followers", "backlogs"])
+@pytest.mark.parametrize("seed", range(2))
+def test_twice_the_capacity_leaves_most_of_it_useful(tmp_path: Path, seed: int, target: str) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        load, leader, seconds = Load(cluster, seed), leader_of(cluster), 8
+        load.members = {"leader": [leader], "followers": others_than(cluster, leader)}.get(target, cluster.members)
+        outcomes, patient = await asyncio.gather(load.overload(seconds), load.run(20, seconds, math.inf))
+        assert sum(one.error is None and one.taken_s <= 1 for one in outcomes) > 0.7 * CAPACITY_PER_S * seconds
+        assert all(one.error is None for one in patient)
+        stored = await versions(leader)
+        shed = {one.key for one in outcomes if isinstance(one.error, WriteShed)}
+        assert shed
+        assert shed.isdisjoint(stored)
+        assert all(stored[one.key] == 1 for one in outcomes if one.error is None)
+
+    limits = replace(LIMITS, write_window_commands=32) if target == "backlogs" else LIMITS
+    run_scenario(tmp_path, scene, seed=seed, limits=limits)
+
+
+def test_writes_without_a_deadline_are_not_shed_even_if_they_time_out(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        load = Load(cluster, 1)
+        load.set_batch_time(10 * BATCH_S)
+        errors = [one.error for one in await load.run(400, 20, math.inf) if one.error]
+        assert errors
+        assert not any(isinstance(error, WriteShed) for error in errors)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+async def disturb(cluster: SimCluster, load: Load, disturbance: str) -> asyncio.Future[list[Outcome]]:
+    """Make writes miss their deadlines. Returns these writes, which may not have ended yet."""
+    if disturbance == "impatient client":
+        return asyncio.ensure_future(load.run(20, 3, 0.5))
+    if disturbance == "stall":
+        load.set_batch_time(3)
+        writes = asyncio.ensure_future(load.run(100, 3, 1.0))
+        await asyncio.sleep(load.rng.uniform(2.5, 3))
+        load.set_batch_time(BATCH_S)
+        return writes
+    writes = asyncio.ensure_future(load.overload(3))
+    await asyncio.sleep(3)
+    if disturbance == "election":
+        former = leader_of(cluster)
+        isolate(cluster, former)
+        await cluster.wait_for(lambda: cluster.leader not in (None, former), "another member leads")
+        load.members = others_than(cluster, former)
+        load.set_batch_time(BATCH_S)
+    else:
+        await writes
+    return writes
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("disturbance", ["stall", "election", "overload", "impatient client"])
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize(
-    ("stalls", "rest_s", "is_timeout_fixed", "keeps_leader"),
-    [
-        pytest.param(3, 0, False, True, id="overloaded"),
-        pytest.param(1, 0, False, False, id="paused once"),
-        pytest.param(3, 40, False, False, id="overload is over"),
-        pytest.param(3, 0, True, False, id="timeout set by the operator"),
-    ],
-)
-def test_only_overloaded_members_wait_longer_for_their_leader(
-    tmp_path: Path, seed: int, stalls: int, rest_s: int, is_timeout_fixed: bool, keeps_leader: bool
-) -> None:
-    async def main() -> None:
-        limits = SMALL_LIMITS
-        if is_timeout_fixed:
-            limits = replace(limits, max_election_ticks=limits.election_ticks)
-        cluster = SimCluster(seed, tmp_path, limits=limits)
-        await cluster.start()
-        await cluster.settle()
-        await stall_repeatedly(cluster, stalls)
-        await asyncio.sleep(rest_s)
-        assert await survives_silence(cluster) is keeps_leader
-        await cluster.stop()
+def test_a_burst_that_is_just_in_time_without_shedding_is_served(tmp_path: Path, seed: int, disturbance: str) -> None:
+    def play(name: str, timeout_s: float) -> list[Outcome]:
+        outcomes = []
 
-    run_virtual(main, limit_s=300)
+        async def scene(cluster: SimCluster) -> None:
+            load = Load(cluster, seed)
+            earlier = await disturb(cluster, load, disturbance)
+            outcomes.extend(await load.run(load.rng.randrange(150, 250), load.rng.uniform(0, 1.5), timeout_s))
+            await earlier
 
+        (tmp_path / name).mkdir()
+        run_scenario(tmp_path / name, scene, seed=seed, limits=LIMITS)
+        assert all(one.error is None for one in outcomes)
+        return outcomes
 
-@pytest.mark.parametrize(("iteration_s", "keeps_leader"), [(0.005, False), (0.07, True)])
-def test_consistently_slow_iterations_count_as_overload(tmp_path: Path, iteration_s: float, keeps_leader: bool) -> None:
-    """Under floods, no single stall warns of the long one that would cause an election."""
-
-    async def main() -> None:
-        cluster = SimCluster(1, tmp_path)
-        await cluster.start()
-        await cluster.settle()
-        for _ in range(round(6 / iteration_s)):
-            asyncio.get_running_loop().stall(iteration_s)
-            await asyncio.sleep(0)
-        assert await survives_silence(cluster) is keeps_leader
-        await cluster.stop()
-
-    run_virtual(main, limit_s=300)
-
-
-def test_overloaded_members_still_replace_a_dead_leader(tmp_path: Path) -> None:
-    async def main() -> None:
-        cluster = SimCluster(1, tmp_path)
-        await cluster.start()
-        await cluster.settle()
-        overload = asyncio.ensure_future(stall_repeatedly(cluster, 1000))
-        await asyncio.sleep(5)
-        await cluster.leader.crash()
-        await cluster.wait_for(lambda: cluster.leader, "another leader", limit_s=30)
-        overload.cancel()
-        await cluster.stop()
-
-    run_virtual(main, limit_s=300)
+    with mock.patch.object(OverloadDetector, "record_commit"):
+        needed_s = max(one.taken_s for one in play("without shedding", math.inf))
+    play("with shedding", needed_s)
