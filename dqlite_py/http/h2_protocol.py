@@ -38,7 +38,9 @@ SLICE_BYTES = 64 * 1024  # of input per time slice; larger slices batch better
 THROTTLED_SLICE_BYTES = 1024  # for a throttled peer, or one whose handlers wait to start
 THROTTLE_CHECK_BYTES = 4 * 1024  # within a slice, throttling is checked at this interval
 TENANT_SLICE_BYTES = 2 * 1024  # while other clients are active
-DEFERRED_PING_S = 5.0  # the longest delay of a PING acknowledgement; see ``H2Connection.on_ping``
+# The longest delay of a PING acknowledgement; see ``H2Connection.on_ping``. It far exceeds the interval of
+# Kubernetes' progress notifications, each of which would otherwise cause a new PING.
+DEFERRED_PING_S = 120.0
 LINGER_S = 1.0
 MAX_LINGER_BYTES = 1024 * 1024  # of input that is discarded while closing
 

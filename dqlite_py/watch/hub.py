@@ -56,7 +56,7 @@ MAX_INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loo
 MAX_INLINE_BACKLOG = 128  # fewer undelivered revisions than this are read there in several steps
 MIN_LARGE_CHUNK_BYTES = 32 * 1024  # read at a time from a large revision, however many streams there are
 PROGRESS_JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
-PROGRESS_SLOTS = 16  # slots per progress interval; the streams of one slot are notified together
+PROGRESS_SLOTS = 8  # slots per progress interval; the streams of one slot are notified together
 STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
 _ALL_KEYS = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END)
 _ALL_KEYS_WITH_PREV_KV = _ALL_KEYS._replace(with_prev_kv=True)
