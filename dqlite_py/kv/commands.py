@@ -354,7 +354,7 @@ def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -
     update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
     if message.startswith(_MAY_OMIT_PREV_KVS_FIELD):
         return PrevKvCommand(kind, request, caller=caller)
-    return KvCommand(kind, request, caller=caller, update=update)
+    return KvCommand(kind, request, None, caller, len(message), update)
 
 
 def encode_response(response: Any) -> bytes:

@@ -204,7 +204,7 @@ class EtcdStateMachine:
             return self._change_users(session, command)
         self._keys.begin_request()
         if command.compare_and_put is not None:
-            response = txn.execute_compare_and_put(command.compare_and_put, self._speculative_view(session), self._keys)
+            response = txn.execute_compare_and_put(command.compare_and_put, session, self._keys)
             if response is not None:
                 return response
         if type(command) is commands.PrevKvCommand:

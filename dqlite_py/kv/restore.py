@@ -82,7 +82,8 @@ def write_keys(writer: KeyWriter, session: SqlConnection, request: pb.RestoreKey
         row = store.find_latest_key_row(session, wanted.key, UNBOUNDED_ID, with_value=True)
         if not response.conflict and wanted.mod_revision == (row.mod_revision if row else 0):
             writer.begin_request()
-            response.revisions.append(writer.write_key(session, wanted.key, wanted.value, 0))
+            previous = writer.latest_row(session, wanted.key)
+            response.revisions.append(writer.write_key(session, wanted.key, wanted.value, 0, previous))
         else:
             response.revisions.append(row.mod_revision if row and row.value == wanted.value else 0)
     return response

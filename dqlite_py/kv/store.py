@@ -486,16 +486,19 @@ class KeyWriter:
                     # etcd checks the lease first.
                     raise errors.LeaseNotFound
                 raise errors.KeyNotFound
-        response.header.revision = self.write_key(session, key, value, lease)
+        response.header.revision = self.write_key(session, key, value, lease, self.latest_row(session, key))
         return response
 
-    def write_key(self, session: SqlConnection, key: bytes, value: bytes, lease: int) -> int:
-        """Write a new version of one key and return the revision.
+    def latest_row(self, session: SqlConnection, key: bytes) -> KeyRow | None:
+        """Return the latest row of a key without its value, even if uncommitted, or None if the key is absent."""
+        return self.latest_rows.get(key) or find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False)
+
+    def write_key(self, session: SqlConnection, key: bytes, value: bytes, lease: int, previous: KeyRow | None) -> int:
+        """Write a new version of a key whose ``latest_row`` is ``previous``, and return the revision.
 
         A ``lease`` of 0 detaches the key from its previous lease (etcd behaviour). Raises
         LeaseNotFound before anything is changed.
         """
-        previous = self.latest_rows.get(key) or find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False)
         if previous is None:
             before, created, version = 0, self._main, 1
         else:
@@ -511,7 +514,7 @@ class KeyWriter:
             raise errors.RequestTooLarge
         self._next_sub = sub + 1
         self.revision = self._main
-        number = row_id(self._main, sub, 0)
+        number = self._main << MAIN_REVISION_SHIFT | sub << SUB_REVISION_SHIFT
         list(session.execute(_INSERT, (number, key, created, version, lease, value)))
         self.latest_rows.record(KeyRow(key, number, created, version, lease, None))
         return self.revision

@@ -11,8 +11,10 @@ from dqlite_py.kv import leases, ranges, store
 from dqlite_py.kv.commands import CompareAndPut
 from dqlite_py.kv.store import KeyRow, KeyWriter, RevisionView
 from dqlite_py.pb import rpc_pb2
+from dqlite_py.replica.contract import SqlConnection
 
 _Compare = rpc_pb2.Compare
+_MOD, _EQUAL = _Compare.MOD, _Compare.EQUAL
 _TARGETS: dict[int, tuple[Callable[[KeyRow], Any], str]] = {
     _Compare.VERSION: (operator.attrgetter("version"), "version"),
     _Compare.CREATE: (operator.attrgetter("create_revision"), "create_revision"),
@@ -31,19 +33,24 @@ _UNKNOWN_TARGET: tuple[Callable[[KeyRow], Any], str] = (lambda _row: 0, "")
 _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
-def execute_compare_and_put(parts: CompareAndPut, view: RevisionView, writer: KeyWriter) -> rpc_pb2.TxnResponse | None:
+def execute_compare_and_put(
+    parts: CompareAndPut, session: SqlConnection, writer: KeyWriter
+) -> rpc_pb2.TxnResponse | None:
     """Execute a transaction that consists of one compare and one put, on a fast path.
 
-    Returns None, without any effect, if the compare fails. The caller then runs the transaction
-    with the general ``execute_txn``.
+    Returns None, without any effect, unless the compare holds and tests the mod revision of the put's
+    key for equality, as Kubernetes does. The caller then runs the transaction with the general ``execute_txn``.
     """
     compare, put = parts
-    if not _compare_holds(compare, view):
+    key, lease = put.key, put.lease
+    if (compare.target, compare.result, compare.key) != (_MOD, _EQUAL, key):
         return None
-    lease = put.lease
-    if lease and not leases.can_attach_keys(view.session, lease):
+    previous = writer.latest_row(session, key)
+    if compare.mod_revision != (0 if previous is None else previous.id >> store.MAIN_REVISION_SHIFT):
+        return None
+    if lease and not leases.can_attach_keys(session, lease):
         raise errors.LeaseNotFound
-    revision = writer.write_key(view.session, put.key, put.value, lease)
+    revision = writer.write_key(session, key, put.value, lease, previous)
     response = rpc_pb2.TxnResponse(succeeded=True)
     response.responses.add().response_put.header.revision = revision
     response.header.revision = revision

@@ -531,7 +531,8 @@ class GrpcCall(ABC):
         self.ended = True
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
-        self._release_ticket()
+        if self._ticket is not None:
+            self._release_ticket()
         service = self._service
         if self._budgeted_bytes:
             service.budget.reserve(-self._budgeted_bytes, self)

@@ -17,7 +17,7 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
+from dqlite_py.replica.write.write_queue import fail_promise
 
 FORWARD_WRITE_CALL: Final = "write"
 # For a write whose call carries its client's deadline, and not merely this member's timeout.
@@ -102,7 +102,8 @@ class WriteForwarder:
             return
         index = int.from_bytes(response[:_INDEX_BYTES], "big")
         if index <= self._applied.index:
-            resolve_promise(write, result)
+            if not write.done():
+                write.set_result(result)
         elif index in self._unapplied:
             self._unapplied[index].results[write] = result
         else:
@@ -113,7 +114,8 @@ class WriteForwarder:
         writes = self._unapplied.pop(index, None)
         if writes is not None:
             for write, result in writes.results.items():
-                resolve_promise(write, result)
+                if not write.done():
+                    write.set_result(result)
 
     def release_overdue(self) -> None:
         """Resolve the committed writes that have waited too long to be applied. Call this every tick."""
