@@ -109,8 +109,9 @@ class EtcdStateMachine:
         self.operation_counts = ZERO_COUNTS  # since the process started
         self.range_pins = RevisionPinRegistry()
         self.has_schema = False
+        # Set only while subscribers are notified of an entry that has only puts, and whose pages are at hand.
+        self.applied_puts: AppliedPuts | None = None
         self._revision_listeners: list[Callable[[int], None]] = []
-        self._put_listeners: list[Callable[[AppliedPuts], None]] = []
         self._lease_listeners: list[Callable[[LeaseChanges], None]] = []
         self._compaction_listeners: list[Callable[[], None]] = []
         self._execute: dict[KvCommandKind, Callable[[SqlConnection, Any], Any]] = {
@@ -143,13 +144,6 @@ class EtcdStateMachine:
     def subscribe_revision(self, callback: Callable[[int], None]) -> None:
         """Call ``callback(revision)`` whenever the committed revision advances; it must be fast."""
         self._revision_listeners.append(callback)
-
-    def subscribe_puts(self, callback: Callable[[AppliedPuts], None]) -> None:
-        """Pass applied log entries that only put keys to ``callback``, before the revision advances.
-
-        An entry is left out if its pages are not at hand.
-        """
-        self._put_listeners.append(callback)
 
     def subscribe_leases(self, callback: Callable[[LeaseChanges], None]) -> None:
         """Register ``callback`` to receive each applied log entry's lease grants and revocations.
@@ -431,10 +425,10 @@ class EtcdStateMachine:
         self.downgrade_target = decoded.downgrade_target
         counts = decoded.operation_counts
         self.operation_counts = OperationCounts(*map(add, self.operation_counts, counts))
-        if pages and counts.puts and not counts.deletes and decoded.revision > self.revision:
-            for on_puts in self._put_listeners:
-                on_puts(AppliedPuts(self.revision + 1, decoded.revision, counts.puts, pages))
+        if pages and counts.puts and not counts.deletes:
+            self.applied_puts = AppliedPuts(self.revision + 1, decoded.revision, counts.puts, pages)
         self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
+        self.applied_puts = None
         if decoded.leases is None or decoded.leases:
             ahead = self._unapplied_lease_changes
             own = bool(ahead) and ahead[0][0] is note

@@ -212,7 +212,6 @@ class ServerServices:
         )
         self.watch_hub = WatchHub(self._replica, machine, HistoryReader(), limits, self._world.random)
         machine.subscribe_revision(self.watch_hub.on_revision)
-        machine.subscribe_puts(self.watch_hub.on_puts)
         machine.auth.subscribe(self.watch_hub.pause_for_auth_change)
         self._routes += watch.routes(self.watch_hub, partial(WatchAuthorizer, self.gate))
         self.background_tasks.append(self._reauthorize_watchers)

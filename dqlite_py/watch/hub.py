@@ -18,7 +18,6 @@ from typing import TypeVar
 
 from dqlite_py.errors import ServerStopped
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.page_rows import AppliedPuts
 from dqlite_py.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
 from dqlite_py.loop.client_context import CURRENT_CLIENT
@@ -133,13 +132,11 @@ class WatchHub:
         """Notify the hub that the committed revision has advanced. Call it on the event loop."""
         if self._is_idle and not self._index.watcher_count and not self._progress_requests:
             self.delivered_revision = self.machine.revision  # no watchers, so do not wake the task
-        else:
-            self._new_revision.set()
-
-    def on_puts(self, entry: AppliedPuts) -> None:
-        """Offer the hub an applied log entry, so that it need not read those revisions from the database."""
-        if self._index.watcher_count and entry.put_count <= MAX_ENTRY_PUTS and len(entry.pages) <= MAX_ENTRY_PAGES:
+            return
+        entry = self.machine.applied_puts
+        if entry is not None and entry.put_count <= MAX_ENTRY_PUTS and len(entry.pages) <= MAX_ENTRY_PAGES:
             self._entries.pending.append(entry)
+        self._new_revision.set()
 
     async def run(self) -> None:
         """Deliver events until cancelled, then end every open stream with ServerStopped."""

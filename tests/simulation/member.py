@@ -133,7 +133,6 @@ class SimServer(SqlReplica):
         self.leases = LeaseService(replica, tables, life, clock.now_s, election_timeout_s=election_timeout_s)
         self.hub = WatchHub(replica, machine, StoredHistory(), WATCH_LIMITS, life)
         machine.subscribe_revision(self.hub.on_revision)
-        machine.subscribe_puts(self.hub.on_puts)
         compactor = Compactor(replica, machine)
         shrinker = AutoShrinker(replica, machine, clock.now_s, SHRINK_LIMITS)
         return [replica.run(), compactor.run(), shrinker.run(), self.leases.run(), self.hub.run()]

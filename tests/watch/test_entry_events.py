@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Coroutine
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -32,7 +33,7 @@ LEASES = [1, 200, 1 << 20, 1 << 30, 1 << 40, (1 << 63) - 1, -5]
 
 
 class WatchingReplica(SimReplica):
-    """A member with two hubs, of which only the first gets the log entries."""
+    """A member with two hubs, of which only the first keeps the log entries."""
 
     def __init__(self, cluster: SimCluster, number: int) -> None:
         super().__init__(cluster, number)
@@ -44,7 +45,7 @@ class WatchingReplica(SimReplica):
             WatchHub(self.replica, self.machine, history, WatchLimits(), Random(1))
             for history in (self.history, HistoryReader())
         ]
-        self.machine.subscribe_puts(hubs[0].on_puts)
+        hubs[1]._entries.pending = deque(maxlen=0)
         clients = [WatchClient(hub) for hub in hubs]
         self.client_pairs.append(clients)
         for hub, client in zip(hubs, clients, strict=True):

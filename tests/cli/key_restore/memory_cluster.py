@@ -49,7 +49,7 @@ class MemoryCluster:
 
     def put(self, key, value, lease=0):
         self.writer.begin_request()
-        return self.writer.write_key(self._session, key, value, lease)
+        return self.writer.write_key(self._session, key, value, lease, self.writer.latest_row(self._session, key))
 
     def delete(self, *keys):
         for key in keys:
