@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any, Final, NamedTuple
 
 from bench.failures import CannotMeasure
 from bench.kubernetes_cluster import Objects, generator_program, load_generator, tls_cluster
 from bench.products import titles
+from bench.report import spread
 from bench.scenarios import require_all_running
 from harness.products import Product
 
@@ -90,7 +90,6 @@ def overload_report(products: Sequence[Product], plan: OverloadPlan, rounds: int
             log(f"{product.name}: " + "; ".join(f"{label}: {value:.0f}" for label, value in sample.items()))
     lines = [f"| | {' | '.join(titles(products).values())} |", "|---|" + "---:|" * len(products)]
     for label in sample:
-        series = [[one[label] for one in own] for own in samples.values()]
-        cells = [f"{median(values):,.0f} ({min(values):,.0f} to {max(values):,.0f})" for values in series]
+        cells = [spread([one[label] for one in own], 0) for own in samples.values()]
         lines.append(f"| {label} | {' | '.join(cells)} |")
     return "\n".join(lines)
