@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error
 from django.db.backends.sqlite3 import base
+from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
 from dqlite_py.client import Connection, Cursor, TransactionLost
@@ -116,7 +117,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Send BEGIN, and leave no transaction behind if that is interrupted, because Django would not end it."""
         was_open = self.connection.in_transaction
         try:
-            self.cursor().execute(self._begin)
+            if self.transaction_mode == "DEFERRED":
+                self.cursor().execute(self._begin)
+            else:  # the first statement takes the lock, because sites rely on slow views that block no writer until then
+                with debug_transaction(self, self._begin), self.wrap_database_errors:
+                    self.connection.run(self.connection.session.begin(takes_write_lock=False, uses_snapshot=False))
         except BaseException:
             if self.connection.in_transaction and not (was_open or self.connection.closed):
                 self._rollback()

@@ -40,7 +40,7 @@ _MAX_SNAPSHOTS_PER_READ: Final = 5
 
 
 class SnapshotUnsupported(Exception):
-    """The server cannot run a query on a snapshot, so the transaction must move to the leader."""
+    """A query cannot run on a snapshot, so the transaction must move to the leader."""
 
 
 class _QueryReply:
@@ -147,12 +147,13 @@ class DeferredTransaction:
     - ``reads``: the tables that it has read.
     - ``is_lost``: it has ended unexpectedly, and awaits its rollback.
     - ``is_replayable``: all of its reads and their results are recorded.
+    - ``serves_reads``: if false, it takes no snapshot, and its first read must take the write lock.
     """
 
     def __init__(self, servers: FailoverClient, database: str, max_buffered_bytes: int | None = None) -> None:
         self.reads = ReadSet()
         self.is_lost = False
-        self.is_replayable = True
+        self.is_replayable = self.serves_reads = True
         self.max_buffered_bytes = max_buffered_bytes or MAX_BUFFERED_RESULT_BYTES
         self._servers, self._database = servers, database
         self._stream: CallStream | None = None  # the server retains the snapshot while it is open
@@ -179,6 +180,8 @@ class DeferredTransaction:
         The first query takes the snapshot, at the consistency ``level``. Raises the query's error,
         SnapshotUnsupported, or TransactionLost if the snapshot was lost and cannot be replaced.
         """
+        if not self.serves_reads:
+            raise SnapshotUnsupported
         request = Request(execute=statement, connection=state) if calls is None else calls.request(statement, state)
         level, interruptions = self._level or level, self._servers.interruptions
         finished_steps = len(self._history.steps)

@@ -566,8 +566,11 @@ class Session:
         else:
             await self._run_savepoint(control, statement)
 
-    async def begin(self, *, takes_write_lock: bool) -> None:
-        """Begin a transaction: on the leader, or else without contacting a server."""
+    async def begin(self, *, takes_write_lock: bool, uses_snapshot: bool = True) -> None:
+        """Begin a transaction: on the leader, or else without contacting a server.
+
+        Unless it ``uses_snapshot``, even a query moves it to the leader, so it never has a conflict.
+        """
         self.require_usable()
         if self._in_sqlite_transaction:
             raise exceptions.generic_sqlite_error("cannot start a transaction within a transaction")
@@ -581,6 +584,7 @@ class Session:
         self._savepoints, self._began_with_savepoint = [], False
         forks.register_fork_listener(self)
         snapshot = DeferredTransaction(self.servers, self.settings.database, self.policy.max_buffered_bytes)
+        snapshot.serves_reads = uses_snapshot
         self._move(Event.BEGIN, snapshot)
 
     async def _beginning(self, operation: Awaitable[None]) -> None:

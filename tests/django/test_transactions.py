@@ -126,6 +126,21 @@ def test_a_rollback_without_autocommit_undoes_a_first_schema_change(shop, monkey
     assert shop.introspection.table_names() == ["item"]
 
 
+def test_an_immediate_block_takes_the_write_lock_at_its_first_statement(shop, monkeypatch):
+    other = connections["other"]
+    other.cursor().execute("PRAGMA busy_timeout=0")
+    shop.close()
+    monkeypatch.setitem(shop.settings_dict, "OPTIONS", {"transaction_mode": "IMMEDIATE"})
+    with CaptureQueriesContext(shop) as queries, transaction.atomic():
+        assert not shop.disable_constraint_checking()
+        put(other, "lamp")
+        assert names(shop) == ["lamp"]
+        with pytest.raises(OperationalError, match="database is locked"):
+            put(other, "chair")
+        put(shop, "desk")
+    assert (queries[0]["sql"], names(other)) == ("BEGIN IMMEDIATE", ["desk", "lamp"])
+
+
 def test_read_only_blocks_keep_their_snapshot_and_do_not_block_writers(shop: Any) -> None:
     with transaction.atomic():
         assert names(shop) == []

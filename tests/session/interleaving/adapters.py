@@ -8,7 +8,7 @@ from __future__ import annotations
 import builtins
 import sqlite3
 import threading
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -200,6 +200,11 @@ class DjangoAdapter(Adapter):
         except django.db.Error:
             self._wrapper.in_atomic_block = bool(self.blocks)  # Django omits this if autocommit is off
             raise
+        if self._wrapper.transaction_mode in ("IMMEDIATE", "EXCLUSIVE") and not self.blocks:
+            with ExitStack() as on_failure:
+                on_failure.push(block)
+                self.execute("SELECT 1")  # a cluster takes the lock only now; see Accepted.LOCKED
+                on_failure.pop_all()
         return block
 
     def leave(self, block, verb):
