@@ -60,6 +60,7 @@ class ClusterRecipients:
         self._stored: dict[int, list[str]] = {}
         self._store_error = ""
         self._responded: set[int] = set()  # since this process started
+        self._disconnects: dict[int, int] = {}  # of each member, before its last response
         replica.register_call(RECIPIENTS_PEER_CALL, self._serve)
         for destination in () if own else destinations:
             destination.update_recipients = partial(self._confirm_plaintext, destination.location)
@@ -78,7 +79,14 @@ class ClusterRecipients:
         now_s = asyncio.get_running_loop().time
         while not self._own:
             await asyncio.sleep(delay_to_next_multiple(now_s(), POLL_INTERVAL_S))
-            await self._refresh()
+            if not self._is_current():
+                await self._refresh()
+
+    def _is_current(self) -> bool:
+        """Return whether a refresh would change nothing. A member's own recipients change only when it restarts."""
+        counts = {one: self._replica.stats.disconnects(one) for one in self._other_servers()}
+        # Inherited keys are still polled, which also keeps their file and the members' names current.
+        return counts == self._disconnects and not (self._keys_by_member or self._stored)
 
     async def _serve(self, _payload: bytes) -> bytes:
         return _encode({self._replica.member_id: list(self._own)} if self._own else self._keys_by_member)
@@ -105,6 +113,7 @@ class ClusterRecipients:
     async def _refresh(self) -> None:
         others = self._other_servers()
         self._responded &= others
+        self._disconnects = {}
         if self._replica.leader_id:  # until then, the member list may be outdated
             self._keys_by_member = {one: keys for one, keys in self._keys_by_member.items() if one in others}
         await asyncio.gather(*map(self._query, others))
@@ -114,6 +123,7 @@ class ClusterRecipients:
 
     async def _query(self, member_id: int) -> None:
         """Record a member's recipients. Those of a member that does not respond stay in use."""
+        disconnects = self._replica.stats.disconnects(member_id)
         try:
             reported = _decode(await self._replica.call_member(member_id, RECIPIENTS_PEER_CALL, b"", CALL_TIMEOUT_S))
         except (OutcomeUnknown, RequestRefused) as error:
@@ -121,6 +131,7 @@ class ClusterRecipients:
                 return
             reported = {}  # the member makes no backups, or runs a release before 0.4.0
         self._responded.add(member_id)
+        self._disconnects[member_id] = disconnects
         for silent in reported.keys() & (self._other_servers() - self._responded):
             self._keys_by_member.setdefault(silent, reported[silent])
         if member_id in reported:

@@ -23,10 +23,13 @@ from dqlite_py.backup.space_plan import Expendable
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS, FreeSpaceFloors
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Clock
+from dqlite_py.seams import Clock, delay_to_next_multiple
 from dqlite_py.system.disk import OsDisk
 
 POLL_INTERVAL_S: Final = 1.0
+# With this much more space than any purpose needs, the disk is measured less often.
+_AMPLE_BYTES: Final = 1 << 30
+_AMPLE_POLL_INTERVAL_S: Final = 10.0
 REPORT_DURATION_S: Final = 24 * 3600.0  # for which `status` shows that backups were given up
 # A shortage must last this many polls, because a member first trims its log and deletes temporary files.
 _PATIENT_POLLS: Final = 3
@@ -84,6 +87,7 @@ class SpaceReclaimer:
         self._lock = asyncio.Lock()
         self._is_saving = False
         self._short_polls = 0
+        self._is_ample = False
         self._listed_free_bytes, self._relist_at_s = 0, 0.0
         self._resume_at_s = self._report_until_s = 0.0
         self._error = ""
@@ -91,7 +95,8 @@ class SpaceReclaimer:
     async def run(self) -> None:
         """Keep the member writable until cancelled, if its data directory is on the same disk."""
         while not self._is_bucket:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            ample_delay_s = delay_to_next_multiple(self._clock.now_s(), _AMPLE_POLL_INTERVAL_S)
+            await asyncio.sleep(ample_delay_s if self._is_ample else POLL_INTERVAL_S)
             if self._clock.now_s() >= self._report_until_s:
                 self._health.given_up = ""
             # The temporary files of a snapshot that is being saved will be gone soon.
@@ -172,6 +177,7 @@ class SpaceReclaimer:
         self._short_polls = self._short_polls + 1 if disk.free_bytes < write_bytes else 0
         margin_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes).sql_bytes // 2
         is_last_chance = snapshot_bytes <= disk.free_bytes < max(snapshot_bytes, write_bytes) + margin_bytes
+        self._is_ample = disk.free_bytes >= max(snapshot_bytes, write_bytes) + margin_bytes + _AMPLE_BYTES
         is_short = self._short_polls >= _PATIENT_POLLS
         now_s = self._clock.now_s()
         has_changed = abs(disk.free_bytes - self._listed_free_bytes) >= _MIB or self._short_polls == _PATIENT_POLLS

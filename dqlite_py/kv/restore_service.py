@@ -17,6 +17,7 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.quota import PUT_OVERHEAD_BYTES, StorageQuota
 from dqlite_py.pb import restore_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
+from dqlite_py.seams import delay_to_next_multiple
 
 _SAMPLE_INTERVAL_S: Final = 2.0
 _MAX_SAMPLES: Final = 1024
@@ -68,7 +69,7 @@ class KeyRestoreService:
         """Sample the revision until cancelled."""
         while True:
             self._ages.record(self._machine.revision, self._now_s())
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            await asyncio.sleep(delay_to_next_multiple(self._now_s(), _SAMPLE_INTERVAL_S))
 
     async def read_history(self, request: pb.ReadHistoryRequest, _caller: Caller | None) -> pb.ReadHistoryResponse:
         """Return one page of versions. The read is linearizable."""

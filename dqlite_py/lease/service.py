@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -161,6 +162,7 @@ class LeaseExpirer:
         # Changes applied while the table is being loaded.
         self._changes_during_load: list[tuple[int, int]] | None = None
         self._promoted = False
+        self._leads = asyncio.Event()  # a follower needs no timers
         self._load_wanted = asyncio.Event()
         self._loaded = asyncio.Event()  # set when all leases are loaded, or leadership is lost
         self._next_stall_check_s = now_s()  # when the next stall check is due
@@ -179,6 +181,7 @@ class LeaseExpirer:
         self._lessor.demote()
         self._lessor.grace_period_s = self._replica.election_timeout_s
         self._leading_term = term
+        self._leads.set()
         self._leadership_count += 1
         self._promoted = False
         self._loaded.clear()
@@ -190,6 +193,7 @@ class LeaseExpirer:
         Calls that are waiting for a lease to be revoked fail with LeaderChanged.
         """
         self._leading_term = None
+        self._leads.clear()
         self._promoted = False
         self._lessor.demote()
         self._loaded.set()
@@ -295,6 +299,8 @@ class LeaseExpirer:
     async def _stall_check_loop(self) -> None:
         # A separate task, because the scan can block for long and would miss a stall in that time.
         while True:
+            self._next_stall_check_s = math.inf
+            await self._leads.wait()
             wait_s = delay_to_next_multiple(self._now_s(), EXPIRY_SCAN_INTERVAL_S)
             self._next_stall_check_s = self._now_s() + wait_s
             await asyncio.sleep(wait_s)
@@ -309,6 +315,7 @@ class LeaseExpirer:
 
     async def _scan_loop(self) -> None:
         while True:
+            await self._leads.wait()
             await asyncio.sleep(delay_to_next_multiple(self._now_s(), EXPIRY_SCAN_INTERVAL_S))
             if not self._promoted:
                 continue

@@ -73,8 +73,8 @@ class PendingCall:
 class CallTable:
     """The pending RPCs to one peer.
 
-    A single periodic timer checks all deadlines while calls are pending, because a timer per call
-    would cost more than the rest of the call.
+    A single timer checks all deadlines, up to ``timer_s`` late, because a timer per call would cost
+    more than the rest of the call.
     """
 
     def __init__(self, clock: Clock, limit: int, timer_s: float) -> None:
@@ -83,6 +83,7 @@ class CallTable:
         self._timer_s = timer_s
         self._calls: dict[int, PendingCall] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = math.inf
         self._last_id = 0
 
     def __len__(self) -> int:
@@ -95,8 +96,8 @@ class CallTable:
         self._last_id += 1
         call = PendingCall(self._last_id, self._clock.now_s() + timeout_s)
         self._calls[call.call_id] = call
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._timer_s, self._expire)
+        if call.deadline_s + self._timer_s < self._timer_due_s:
+            self._set_timer(call.deadline_s)
         return call
 
     def discard(self, call: PendingCall) -> None:
@@ -119,20 +120,24 @@ class CallTable:
         """Fail all calls: with ConnectionLost if they were sent, otherwise with PeerUnreachable."""
         calls = list(self._calls.values())
         self._calls.clear()
+        self._set_timer(math.inf)
         for call in calls:
             self._abandon(call, ConnectionLost)
+
+    def _set_timer(self, deadline_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
+        now_s = self._clock.now_s()
+        self._timer, self._timer_due_s = None, max(deadline_s, now_s + self._timer_s)
+        if deadline_s < math.inf:
+            self._timer = asyncio.get_running_loop().call_later(self._timer_due_s - now_s, self._expire)
 
     def _expire(self) -> None:
-        self._timer = None
         now_s = self._clock.now_s()
         for call in [call for call in self._calls.values() if call.deadline_s <= now_s]:
             del self._calls[call.call_id]
             self._abandon(call, RequestTimeout)
-        if self._calls:
-            self._timer = asyncio.get_running_loop().call_later(self._timer_s, self._expire)
+        self._set_timer(min((call.deadline_s for call in self._calls.values()), default=math.inf))
 
     def _abandon(self, call: PendingCall, unknown: Callable[[], DqliteError]) -> None:
         if not call.response.done():

@@ -284,6 +284,7 @@ class ReplicaComponents:
         self.unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
         self.address_lookup = PeerAddressDiscovery(env, self.transport, self.router)
         self._log_preallocator = LogPreallocator(env, self.storage)
+        self._second = -1  # of the last tick, on the monotonic clock
         self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
         self._full_disk_handoff = FullDiskHandoff(
             env, self.driver, self.checkpointer, self.databases, membership, self.space_monitor.recent_reports
@@ -333,13 +334,15 @@ class ReplicaComponents:
         self.router.forwarder.release_overdue()
         self.unreachable_peers.warn_if_overdue()
         self.peer_latency.adapt_if_due()
-        self.stamper.read_cluster_time()
         self.leadership.on_tick()
         self.space_monitor.poll_if_due()
         self._log_preallocator.allocate_if_needed()
         self._stalled_disk_handoff.transfer_if_stalled()
         self._full_disk_handoff.transfer_if_blocked()
         self._priority_handoff.poll_if_due()
+        if (second := int(self.env.clock.now_s())) != self._second:
+            self._second = second
+            self.stamper.read_cluster_time()
 
     def _why_unfit_to_lead(self) -> str:
         """Return the local problem that would make this member a poor leader, or an empty string."""

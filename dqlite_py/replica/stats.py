@@ -58,6 +58,10 @@ class ReplicaStats:
         witnesses = {member.id for member in members if member.is_witness}
         return transport.connected_peers() - (witnesses - transport.inbound_members())
 
+    def disconnects(self, member_id: int) -> int:
+        """Return how many of this member's connections to a peer have ended."""
+        return self._components.transport.counters.peers[member_id].disconnects
+
     def needs_second_copy(self, member_id: int) -> bool:
         """Return whether a peer is known to run a release that copies its databases for every snapshot."""
         peer_info = self._components.transport.peer_infos().get(member_id)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -15,15 +15,16 @@ from dqlite_py.config.data_directory import ADDRESS_FILE, followed_address
 from dqlite_py.config.settings import MemberConfig
 from dqlite_py.errors import StartRefused, classify_disk_error
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
-from dqlite_py.seams import Disk, replace_file
+from dqlite_py.seams import Disk, delay_to_next_multiple, replace_file
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.system.address_choice import choose_address
-from dqlite_py.system.interfaces import Network, read_network
+from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
 from dqlite_py.system.network import TcpNetwork
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 2.0
+FULL_CHECK_INTERVAL_S: Final = 30.0  # for changes without a notification, such as a new host name
 INTERFACE_FILE: Final = "address-interface"  # the interface that last had the installed address, or that joined
 
 
@@ -111,10 +112,16 @@ class AddressFollower:
         await self.check()
 
     async def run(self) -> None:
-        """Check the address periodically, until cancelled."""
-        while self._own.follows_address:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            await self.check()
+        """Check the address after each change of the network, until cancelled."""
+        if not self._own.follows_address:
+            return
+        now_s, due_s = asyncio.get_running_loop().time, 0.0
+        with closing(NetworkChanges()) as changes:
+            while True:
+                await asyncio.sleep(delay_to_next_multiple(now_s(), CHECK_INTERVAL_S))
+                if changes.may_have_changed() or self._problem or now_s() >= due_s:
+                    due_s = now_s() + FULL_CHECK_INTERVAL_S
+                    await self.check()
 
     async def check(self) -> None:
         """Move the member if necessary. A problem, such as a full disk, is logged once; the next check retries."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Clock
+from dqlite_py.seams import Clock, delay_to_next_multiple
 from dqlite_py.sql.access import ReadFreshness
 
 CONFIRM_INTERVAL_S: Final = 1.0
@@ -60,4 +60,4 @@ class DataAge:
                     await self._replica.persist_applied_index()
                     if self._replica.leader_id:
                         await self._freshness.wait_linearizable()
-            await asyncio.sleep(CONFIRM_INTERVAL_S)
+            await asyncio.sleep(delay_to_next_multiple(self._clock.now_s(), CONFIRM_INTERVAL_S))

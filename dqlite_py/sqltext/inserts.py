@@ -30,13 +30,12 @@ def _parenthesized(depth: int) -> str:
 
 
 _ROW: Final = _parenthesized(4)
-_INSERT: Final = re.compile(
+_INSERT: Final = (
     rf"{_BLANK}*+(?P<head>(?:insert(?>{_BLANK}++or{_BLANK}++(?:abort|ignore|replace))?+|replace)"
     rf"{_BLANK}++into\b{_BLANK}*+{_NAME}(?>\.{_NAME})?+{_BLANK}*+"
     rf"(?>\((?>{_NAME}|,|{_BLANK})++\){_BLANK}*+)?+values){_BLANK}*+"
     rf"(?P<rows>{_ROW}(?>{_BLANK}*+,{_BLANK}*+{_ROW})*+){_BLANK}*+"
-    rf"(?P<upsert>(?>on\b(?>{_TERM}|{_ROW})++)?+);\s*+",
-    re.DOTALL | re.IGNORECASE,
+    rf"(?P<upsert>(?>on\b(?>{_TERM}|{_ROW})++)?+);\s*+"
 )
 
 
@@ -48,10 +47,11 @@ def merge_inserts(statements: Iterable[str]) -> Iterator[str]:
     count afterwards. One difference is that immediate foreign keys are checked at the end of a
     merged statement, so a row may refer to a later row of the same table.
     """
+    pattern = re.compile(_INSERT, re.DOTALL | re.IGNORECASE)  # too slow for import time; ``re`` caches it
     series: list[re.Match[str]] = []
     characters = 0
     for sql in statements:
-        insert = _INSERT.fullmatch(sql) if len(sql) < MAX_MERGED_CHARS else None
+        insert = pattern.fullmatch(sql) if len(sql) < MAX_MERGED_CHARS else None
         if series and (insert is None or _text_around_rows(insert) != _text_around_rows(series[0])):
             yield from _flush_series(series)
             series, characters = [], 0

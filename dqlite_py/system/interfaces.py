@@ -30,6 +30,7 @@ _IFA_F_SECONDARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED = 0x01, 0x08, 0x20
 _RTA_DST, _RTA_OIF, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_MULTIPATH = 1, 4, 6, 7, 9
 _RT_TABLE_MAIN, _RTN_UNICAST = 254, 1
 _ADDRESS_BYTES: Final[dict[int, int]] = {socket.AF_INET: 4, socket.AF_INET6: 16}
+_CHANGE_GROUPS: Final = 0x551  # RTMGRP_LINK, and RTMGRP_*_IFADDR and RTMGRP_*_ROUTE of IPv4 and IPv6
 _RECEIVE_BYTES: Final = 1 << 16
 
 
@@ -103,6 +104,35 @@ def read_network(towards: Sequence[str] = ()) -> Network:
         interfaces[index] = Interface(name, tuple(addresses[index]), kind, bool(flags & _IFF_UP), is_port)
     servers = tuple(route for url in towards for route in _server_routes(url))
     return Network(tuple(interfaces.values()), tuple(_read_routes(interfaces)), servers)
+
+
+class NetworkChanges:
+    """The kernel's notifications of changes, which are far cheaper to check than the configuration itself."""
+
+    def __init__(self) -> None:
+        self._kernel: socket.socket | None = None
+
+    def may_have_changed(self) -> bool:
+        """Return False if no interface, address or route has changed since the previous call. Never blocks."""
+        if self._kernel is not None:
+            with suppress(OSError):  # the queue has overflowed
+                try:
+                    self._kernel.recv(1, socket.MSG_DONTWAIT)
+                except BlockingIOError:
+                    return False
+        self.close()  # this discards the further notifications
+        try:
+            self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+            self._kernel.bind((0, _CHANGE_GROUPS))
+        except OSError:  # without notifications, every call reports a possible change
+            self.close()
+        return True
+
+    def close(self) -> None:
+        """End the subscription."""
+        if self._kernel is not None:
+            self._kernel.close()
+            self._kernel = None
 
 
 def _read_addresses() -> defaultdict[int, list[Address]]:

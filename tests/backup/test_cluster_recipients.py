@@ -45,6 +45,7 @@ class SimulatedMember:
         self.directory.mkdir()
         self.destination: BackupDestination | None = None
         self.stats = self
+        self.stops = self.calls = 0
         self.has_reached: set[int] = set()  # for the model: the members that it has reached since its start
         self._cluster = cluster
         self._handler: Callable[[bytes], Awaitable[bytes]] | None = None
@@ -56,10 +57,14 @@ class SimulatedMember:
     def connected_peers(self) -> set[int]:
         return {one.id for one in self.members() if one is not self and self.state == one.state == "running"}
 
+    def disconnects(self, member_id: int) -> int:
+        return self._cluster[member_id].stops if member_id in self._cluster else 0
+
     def register_call(self, _method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._handler = handler
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
+        self.calls += 1
         other = self._cluster.get(member_id, SimpleNamespace(state="stopped"))
         if other.state == "stopped":
             raise PeerUnreachable
@@ -72,6 +77,7 @@ class SimulatedMember:
 
     async def stop(self) -> None:
         self.state, self._handler, self.destination = "stopped", None, None
+        self.stops += 1
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -94,6 +100,24 @@ def _inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         return work(None)  # virtual time would not wait for a thread
 
     monkeypatch.setattr("dqlite_py.backup.recipients.run_in_backup_thread", inline)
+
+
+@pytest.mark.usefixtures("_inline_threads")
+def test_a_member_without_recipients_is_queried_again_only_after_its_restart(tmp_path: Path) -> None:
+    async def run() -> None:
+        cluster: dict[int, SimulatedMember] = {}
+        cluster |= {number: SimulatedMember(number, cluster, tmp_path) for number in (1, 2)}
+        first, second = cluster.values()
+        await second.restart(())
+        await first.restart(())
+        await asyncio.sleep(60)
+        assert first.calls == 1
+        await second.restart(("a",))
+        await asyncio.sleep(2 * POLL_INTERVAL_S)
+        assert first.destination is not None
+        assert list(first.destination.recipients) == ["a"]
+
+    run_virtual(run)
 
 
 async def inject_fault(choose: Random, cluster: dict[int, SimulatedMember], new_member: SimulatedMember) -> None:

@@ -26,6 +26,7 @@ from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport, fo
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 
 SPACE_POLL_INTERVAL_S: Final = 1.0
+_AMPLE_BYTES: Final = 1 << 30  # while every member has this much above its floors, the interval is doubled
 MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
 
 
@@ -50,6 +51,7 @@ class SpaceMonitor:
         self._reports: dict[int, tuple[float, SpaceReport]] = {}
         self._polling: set[int] = set()
         self._leads = False
+        self._interval_s = SPACE_POLL_INTERVAL_S
         self._measured_s = self._alarms_heard_s = -math.inf
         self._is_low = False  # the state that was last logged
 
@@ -68,7 +70,7 @@ class SpaceMonitor:
         if has_changed:
             self._ledger.clear_charges()
         # A follower measures when it is polled, which saves it a second measurement.
-        is_due = now_s - self._measured_s >= (SPACE_POLL_INTERVAL_S if leads else 2 * SPACE_POLL_INTERVAL_S)
+        is_due = now_s - self._measured_s >= self._interval_s + (0 if leads else SPACE_POLL_INTERVAL_S)
         if not (is_due or has_changed or self._ledger.needs_fresh_reports):
             return
         self._measure_local()
@@ -143,10 +145,17 @@ class SpaceMonitor:
         report = self._measure()
         self._measured_s = self._env.clock.now_s()
         self._store(self._raft.id, report)
+        self._interval_s = SPACE_POLL_INTERVAL_S * (2 if self._is_space_ample() else 1)
         self._log_low_space(report)
         self._report_full_disk(report)
         self._shorten_log_if_short(report)
         return report
+
+    def _is_space_ample(self) -> bool:
+        is_complete = len(self._reports) == len(self._env.history.latest.catalog.members)
+        return is_complete and all(
+            each.available_bytes >= each.floors.sql_bytes + _AMPLE_BYTES for _, each in self._reports.values()
+        )
 
     def _shorten_log_if_short(self, report: SpaceReport) -> None:
         """Let the checkpointer trim the log early if this disk is so full that writes could soon be refused.

@@ -67,7 +67,7 @@ class CommitStamper:
     def read_cluster_time(self) -> ClusterTimeReading:
         """Return the cluster time.
 
-        Every member calls this on each tick, so that it notices when that time jumps.
+        Every member calls this once a second, so that it notices when that time jumps.
         """
         reading = self._read_time()
         self._steps = reading.clock_steps
