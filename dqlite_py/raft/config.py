@@ -114,6 +114,8 @@ class RawNodeConfig:
     pre_vote: bool = False
     read_only: ReadOnlyMode = ReadOnlyMode.SAFE
     defer_commit_notices: bool = False
+    # A follower's ReadIndex request states its term, so that it also counts as a heartbeat response.
+    acknowledge_own_reads: bool = False
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False
     # Drop a rejected membership change instead of appending an empty entry in its place, as

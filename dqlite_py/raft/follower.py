@@ -177,7 +177,10 @@ def _forward_read(raft: RaftState, message: Message) -> None:
     elif not raft.leader_id:
         raft.trace("dropping index reading msg", reason="no leader")
     else:
-        raft.messages.append(replace(message, to=raft.leader_id, from_=raft.id))
+        term = raft.term if raft.config.acknowledge_own_reads else 0
+        raft.messages.append(
+            Message(MessageKind.READ_INDEX, to=raft.leader_id, from_=raft.id, log_term=term, context=message.context)
+        )
 
 
 def _handle_read_index_response(raft: RaftState, message: Message) -> None:

@@ -559,7 +559,7 @@ def _handle_read_index(raft: RaftState, message: Message) -> None:
         raft.postponed_reads.append(message)
         return
     committed = raft.log.committed
-    if raft.config.read_only is ReadOnlyMode.LEASE_BASED:
+    if raft.config.read_only is ReadOnlyMode.LEASE_BASED or _is_confirmed_by_sender(raft, message):
         _respond_to_read(raft, message, committed)
         return
     raft.pending_reads.add(message, committed)
@@ -569,6 +569,19 @@ def _handle_read_index(raft: RaftState, message: Message) -> None:
         _release_confirmed_reads(raft)
     else:
         broadcast_heartbeat(raft)
+
+
+def _is_confirmed_by_sender(raft: RaftState, request: Message) -> bool:
+    """Return whether a ReadIndex request itself shows that a quorum was in this term after the read began.
+
+    Its sender was, and so is this leader. That confirms no other read, which may have begun later.
+    """
+    if request.log_term != raft.term:
+        return False
+    progress = raft.progress.get(request.from_)
+    if progress is None or progress.state is not _REPLICATE:  # a heartbeat reveals whether it has lost entries
+        return False
+    return raft.configuration.voters.vote_result({raft.id: True, request.from_: True}) is VoteResult.WON
 
 
 def _release_postponed_reads(raft: RaftState) -> None:

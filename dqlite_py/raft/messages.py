@@ -205,7 +205,7 @@ class Message:
     Messages between members carry the sender's ``term``. The exceptions are forwarded PROP and
     READ_INDEX messages, which have term 0 and are handled in the leader's current term.
     ``log_term`` and ``index`` identify the log position that the message refers to. A HEARTBEAT
-    with ``reject`` set requests no response.
+    with ``reject`` set requests no response. In a READ_INDEX, ``log_term`` is the sender's term or 0.
 
     A STORAGE_APPEND with ``term`` 0 carries no hard state; otherwise ``term``, ``vote`` and
     ``commit`` are the hard state to store. The ``responses`` of a storage message must be

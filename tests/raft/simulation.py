@@ -60,6 +60,7 @@ class Simulation:
             "check_quorum": self.random.random() < 0.5,
             "pre_vote": self.random.random() < 0.5,
             "step_down_on_removal": self.random.random() < 0.5,
+            "acknowledge_own_reads": True,
             "defer_commit_notices": self.random.random() < 0.5,
             "max_size_per_message_bytes": self.random.choice((1, 60, 1 << 20)),
             "max_probe_bytes": self.random.choice((0, 60, 1 << 20)),

@@ -195,3 +195,26 @@ def test_lease_read_needs_no_round_but_ends_with_the_lease() -> None:
 def test_lease_based_reads_need_check_quorum() -> None:
     with pytest.raises(ValueError, match="check_quorum"):
         Cluster(read_only=ReadOnlyMode.LEASE_BASED)
+
+
+@pytest.mark.parametrize(("voters", "needs_heartbeats"), [(2, False), (3, False), (4, True), (5, True)])
+def test_follower_that_forms_a_quorum_with_the_leader_confirms_its_own_read(
+    voters: int, needs_heartbeats: bool
+) -> None:
+    cluster = Cluster(range(1, voters + 1), acknowledge_own_reads=True)
+    leader = cluster.elect(1)
+    leader.read_index(b"another")
+    cluster[2].read_index(b"read")
+    cluster.settle(of_kind(MessageKind.READ_INDEX, MessageKind.READ_INDEX_RESP))
+    assert cluster.reads[2] == ([] if needs_heartbeats else [ReadState(leader.commit, b"read")])
+    assert cluster.reads[1] == []
+
+
+@pytest.mark.parametrize(("sender", "terms_later"), [(2, -1), (2, 1), (4, 0), (9, 0)])
+def test_request_of_another_term_or_of_no_voter_confirms_nothing(sender: int, terms_later: int) -> None:
+    cluster = Cluster(learners=[4], acknowledge_own_reads=True)
+    leader = cluster.elect(1)
+    leader.step(
+        Message(MessageKind.READ_INDEX, to=1, from_=sender, log_term=leader.term + terms_later, context=b"read")
+    )
+    assert len(leader.pending_reads) == 1

@@ -27,6 +27,7 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         max_inflight_messages=limits.max_appends_in_flight,
         max_inflight_bytes=8 << 20,
         defer_commit_notices=True,
+        acknowledge_own_reads=True,
         check_quorum=True,
         pre_vote=limits.pre_vote,
         disable_proposal_forwarding=True,
