@@ -315,6 +315,10 @@ class RaftStorage:
             self._readers.clear()
 
     # --- event loop: publishing the worker's results ----------------------------------------------
+    def evict_cached(self, index: int) -> None:
+        """Free the cached entries up to ``index``. They can still be read from disk."""
+        self._cache.drop_prefix(index)
+
     def publish(self, result: LogWriteResult) -> None:
         """Make the entries of a finished log write readable on the event loop.
 

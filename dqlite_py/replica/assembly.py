@@ -6,6 +6,7 @@ flow in the opposite direction, so a few components are connected in a final ste
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -284,6 +285,7 @@ class ReplicaComponents:
         self.unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
         self.address_lookup = PeerAddressDiscovery(env, self.transport, self.router)
         self._log_preallocator = LogPreallocator(env, self.storage)
+        self._applied_by_second = deque([0], maxlen=self.env.limits.entry_cache_age_s)
         self._second = -1  # of the last tick, on the monotonic clock
         self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
         self._full_disk_handoff = FullDiskHandoff(
@@ -343,6 +345,8 @@ class ReplicaComponents:
         if (second := int(self.env.clock.now_s())) != self._second:
             self._second = second
             self.stamper.read_cluster_time()
+            self._applied_by_second.append(self.env.applied.index)
+            self.storage.evict_cached(self._applied_by_second[0])
 
     def _why_unfit_to_lead(self) -> str:
         """Return the local problem that would make this member a poor leader, or an empty string."""

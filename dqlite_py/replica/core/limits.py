@@ -53,6 +53,7 @@ class ReplicaLimits:
     # Maintenance steps pause above this size of unsaved pages.
     max_maintenance_wal_bytes: int = 20 << 20
     checkpoint_interval_entries: int = 10_000
+    entry_cache_age_s: int = 30  # an applied entry stays in memory this long, for lagging followers and the archive
     catch_up_entries: int = 5_000
     catch_up_bytes: int = 64 << 20
     max_learner_retention_bytes: int = 256 << 20  # of log retained for snapshots to permanent learners
