@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from enum import IntEnum
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
@@ -25,7 +25,7 @@ from socket import create_connection
 from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.system.interfaces import Network, read_network
+from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
 
 DEVICE: Final = "dqlite-vip"
 RUNTIME_DIRECTORY: Final = Path("/run/dqlite-py.virtual-ip")
@@ -239,9 +239,9 @@ def supervise(keepalived: str, address: str, api: ApiServer) -> str:
     """
     interface = _wait_until_eligible(address, api)
     _create_device(address, interface)
-    with _running(keepalived, address, interface) as process:
+    with _running(keepalived, address, interface) as process, closing(NetworkChanges()) as changes:
         ready_s = time.monotonic()
-        while _is_attached(address, interface):
+        while not changes.may_have_changed() or _is_attached(address, interface):
             for _ in range(_CHECKS_PER_NETWORK_READ):
                 time.sleep(_CHECK_INTERVAL_S)
                 if process.poll() is not None:
