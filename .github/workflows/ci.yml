@@ -22,20 +22,24 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.13"]
+    env:
+      RAFT_TESTDATA: ${{ github.workspace }}/build/raft
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests run the commits of all releases
+          persist-credentials: false
+      - uses: actions/checkout@v5
+        with:
+          repository: etcd-io/raft
+          ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
+          path: build/raft
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: pyproject.toml
-      - uses: actions/setup-go@v6
-        with:
-          go-version-file: harness/etcd/go.mod
-          cache: false
       - run: make lint
         if: matrix.python == '3.11' # the version for which mypy checks the types
       - run: make transcripts

@@ -23,10 +23,18 @@ jobs:
       matrix:
         python: ["3.11", "3.13"]
         check: [tests/replication, tests/sql, sim, jepsen, diff, alchemy, django, mutants, surface, coverage]
+    env:
+      RAFT_TESTDATA: ${{ github.workspace }}/build/raft
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests run the commits of all releases
+          persist-credentials: false
+      - uses: actions/checkout@v5
+        with:
+          repository: etcd-io/raft
+          ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
+          path: build/raft
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
@@ -46,7 +54,9 @@ jobs:
         env:
           CHECK: ${{ matrix.check }}
           SEED: ${{ inputs.seed }}
-        run: sudo env "PATH=$PATH" JEPSEN_RESULTS="$PWD/build/nightly/jepsen" make nightly CHECKS="$CHECK" SEED="$SEED"
+        run: |
+          sudo env "PATH=$PATH" RAFT_TESTDATA="$RAFT_TESTDATA" JEPSEN_RESULTS="$PWD/build/nightly/jepsen" \
+            make nightly CHECKS="$CHECK" SEED="$SEED"
       - name: Pack the logs
         if: failure()
         run: sudo tar --create --gzip --file logs.tar.gz build/nightly

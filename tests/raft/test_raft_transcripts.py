@@ -1,6 +1,7 @@
 """Replay recorded transcripts of etcd-io/raft verbatim, one test a file.
 
-The files are in the source of etcd-io/raft, which RAFT_TESTDATA names.
+RAFT_TESTDATA names a checkout of etcd-io/raft, or a copy of its transcripts in the directories
+``interaction``, ``confchange`` and ``quorum``.
 """
 
 from __future__ import annotations
@@ -25,12 +26,18 @@ from tests.kit.requirements import unavailable
 from tests.raft.datadriven import Directive, parse
 from tests.raft.environment import Environment, parse_changes
 
-_HINT = "run `make transcripts` with Go installed, or set RAFT_TESTDATA to a checkout of etcd-io/raft"
+_HINT = "clone https://github.com/etcd-io/raft and set RAFT_TESTDATA to its directory"
 
 
-def _files(package: str) -> list[object]:
-    source = os.environ.get("RAFT_TESTDATA")
-    found = sorted(Path(source, package, "testdata").glob("*.txt")) if source else []
+def _folder(root: Path, part: str) -> Path:
+    if (root / "interaction").is_dir():
+        return root / part
+    return root / "testdata" if part == "interaction" else root / part / "testdata"
+
+
+def _files(part: str) -> list[object]:
+    root = os.environ.get("RAFT_TESTDATA")
+    found = sorted(_folder(Path(root), part).glob("*.txt")) if root else []
     if not found:
         missing = pytest.mark.requires(unavailable("raft-transcripts", _HINT))
         return [pytest.param(None, marks=missing, id="absent")]
@@ -51,7 +58,7 @@ def _replay(path: Path, handle: Callable[[Directive], str]) -> None:
         pytest.fail("\n".join([where, *diff]), pytrace=False)
 
 
-@pytest.mark.parametrize("path", _files("."))
+@pytest.mark.parametrize("path", _files("interaction"))
 def test_interaction(path: Path) -> None:
     _replay(path, Environment().handle)
 
