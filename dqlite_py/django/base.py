@@ -119,7 +119,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         try:
             if self.transaction_mode == "DEFERRED":
                 self.cursor().execute(self._begin)
-            else:  # the first statement takes the lock, because sites rely on slow views that block no writer until then
+            else:  # the first statement takes the lock, so that a slow view blocks no writer before it
                 with debug_transaction(self, self._begin), self.wrap_database_errors:
                     self.connection.run(self.connection.session.begin(takes_write_lock=False, uses_snapshot=False))
         except BaseException:
