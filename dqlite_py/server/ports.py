@@ -183,7 +183,6 @@ class ServerPorts:
         self._status = StatusSite(status_sources, authenticator, token)
         self.run_sampler = self._status.history.run
         self._hrana = self._build_hrana(authenticator, services, replica)
-        self._hrana.register_calls(replica)
         self._clients = ClientPortServer(
             self._routes,
             self._build_web_apps(pages, authenticator),
@@ -223,7 +222,9 @@ class ServerPorts:
     ) -> LazyHranaHandler:
         max_body_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
         hrana_parts = self._routes, self._dispatcher, authenticator, services.gate.run_as_caller, replica
-        return LazyHranaHandler(lambda handler_class: handler_class(*hrana_parts, max_body_bytes))
+        handler = LazyHranaHandler(lambda handler_class: handler_class(*hrana_parts, max_body_bytes))
+        handler.register_calls(replica)
+        return handler
 
     def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator) -> WebApp:
         """Create the HTTP servers for the metrics port and for ``--listen-client-http-urls``.
