@@ -56,17 +56,7 @@ class Simulation:
         self.highest_commit = 1
         self.count: Counter[str] = Counter()
         self._proposed = 0
-        self._settings = {
-            "check_quorum": self.random.random() < 0.5,
-            "pre_vote": self.random.random() < 0.5,
-            "step_down_on_removal": self.random.random() < 0.5,
-            "acknowledge_own_reads": True,
-            "defer_commit_notices": self.random.random() < 0.5,
-            "max_size_per_message_bytes": self.random.choice((1, 60, 1 << 20)),
-            "max_probe_bytes": self.random.choice((0, 60, 1 << 20)),
-            "max_inflight_messages": self.random.choice((1, 3, 256)),
-            "max_committed_bytes_per_ready": self.random.choice((1, 100, 1 << 20)),
-        }
+        self._settings = self._choose_settings()
         first = ConfState(tuple(range(1, voters + 1)))
         self.members: dict[int, SimulatedMember] = {}
         for member in range(1, members + 1):
@@ -94,6 +84,19 @@ class Simulation:
             (self._heal, 0.6),
         )
         self._weights = [weight for _, weight in self._actions]
+
+    def _choose_settings(self) -> dict[str, int]:
+        return {
+            "check_quorum": self.random.random() < 0.5,
+            "pre_vote": self.random.random() < 0.5,
+            "step_down_on_removal": self.random.random() < 0.5,
+            "acknowledge_own_reads": True,
+            "defer_commit_notices": self.random.random() < 0.5,
+            "max_size_per_message_bytes": self.random.choice((1, 60, 1 << 20)),
+            "max_probe_bytes": self.random.choice((0, 60, 1 << 20)),
+            "max_inflight_messages": self.random.choice((1, 3, 256)),
+            "max_committed_bytes_per_ready": self.random.choice((1, 100, 1 << 20)),
+        }
 
     def _start(self, member: int, storage: SimulatedStorage) -> None:
         storage.fresh = None
