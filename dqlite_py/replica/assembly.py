@@ -336,7 +336,8 @@ class ReplicaComponents:
         self.router.forwarder.release_overdue()
         self.unreachable_peers.warn_if_overdue()
         self.peer_latency.adapt_if_due()
-        self.leadership.on_tick()
+        if self.leadership.term:  # only a leader queues requests
+            self.leadership.on_tick()
         self.space_monitor.poll_if_due()
         self._log_preallocator.allocate_if_needed()
         self._stalled_disk_handoff.transfer_if_stalled()
