@@ -164,13 +164,24 @@ class H2Protocol(asyncio.Protocol):
             if len(data) > SLICE_BYTES:
                 share.backlogged.add(self)
                 self._pause_reading()
-            share.defer(tenant, partial(self._process_tenant_input, tenant))
+            share.defer(tenant, partial(self._process_deferred_read, tenant))
             return
         began_s = perf_counter()
         if not (self._has_fast_path_calls and self._try_fast_path(data)):
             self._unread = data
             self._process_tenant_input(tenant)
         share.charge(perf_counter() - began_s)
+
+    def _process_deferred_read(self, tenant: str) -> float:
+        """Begin to process bytes of an SQL client that had to wait, and return the seconds that this took."""
+        began_s = perf_counter()
+        is_receiving = self._reading and self._transport is not None and self._lingering is None
+        if is_receiving and self._has_fast_path_calls and not self._unread_at and self._try_fast_path(self._unread):
+            self._unread = b""
+            self._tenant_share.must_yield_to_non_sql_clients(self._last_received_s)  # it adjusts the budget
+        else:
+            self._process_tenant_input(tenant)
+        return perf_counter() - began_s
 
     def _process_tenant_input(self, tenant: str) -> float:
         """Process a limited amount of an SQL client's input, and schedule the rest for later.

@@ -6,6 +6,9 @@ On the event loop, SQLite stops a query after about half a millisecond and refus
 Such a query goes back to the reader threads until it has passed further trial runs. Requests with
 uncommon options always go to the reader threads.
 
+Queued queries of one database run in batches, which take the connection, register with the watchdog
+and send their responses once.
+
 A query can still stall the event loop, for example when SQLite has to parse a large new schema. The
 fast path is then disabled for 50 times the duration of the stall.
 """
@@ -16,10 +19,10 @@ import asyncio
 import resource
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
 import msgpack
 
@@ -34,7 +37,7 @@ from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.versions import version_at
 from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE
-from dqlite_py.user_sql.direct_query import run_direct_query
+from dqlite_py.user_sql.direct_query import InlineBatch
 from dqlite_py.user_sql.programs import NeedsCallbacks
 from dqlite_py.user_sql.table_access import TableSet
 
@@ -47,16 +50,21 @@ MAX_PROFILED_QUERIES: Final = 1024
 RUSAGE_SCOPE: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # for non-Linux
 MAX_SQL_CHARS: Final = 4096
 MAX_STATEMENT_BYTES: Final = 64 << 10  # decoding the parameters takes time too
-# CPU time is measured for this long after a slow query; it costs a system call per query.
+# CPU time is measured for this long after a slow query. That costs a system call, so queries share a reading.
 CPU_SAMPLING_PERIOD_S: Final = 10.0
+MAX_CPU_READING_AGE_S: Final = 0.0005
+MAX_BATCH_QUERIES: Final = 16  # backpressure and the time for sending responses are checked between batches
 BACKOFF_FACTOR: Final = 50  # limits slow queries to 2% of the event loop's time
+
+_EncodedResult: TypeAlias = tuple[bytes, bytes]  # the serialized columns and tables, and the packed rows
 
 
 class NeedsReaderThread(Exception):
     """The query cannot run inline on the event loop and must be sent to a reader thread."""
 
 
-class _QueuedQuery(NamedTuple):
+@dataclass(eq=False, slots=True)
+class _QueuedQuery:
     request: pb.QueryRequest
     promise: Promise[pb.QueryResponse]
     barrier: Promise[None] | None  # the read barrier, if the read is linearizable
@@ -73,6 +81,7 @@ class _QueryProfile:
 
     trials_left: int = TRIAL_RUNS
     size_bits: int = -1  # bit length of the database's size at the last check
+    checked_index: int | None = None  # the database's last write at that time
 
 
 class InlineQueryRunner:
@@ -90,7 +99,8 @@ class InlineQueryRunner:
         self._profiles: dict[tuple[str, str], _QueryProfile] = {}
         self._waiting: deque[_QueuedQuery] = deque()
         self._scheduled = False
-        self._runs_long = False
+        self._query_began_s = 0.0  # of the running or the last query
+        self._cpu_reading_s = self._cpu_read_at_s = 0.0
         self._cpu_deadline: CpuDeadline | None = None  # for the running query; created lazily
         self._blocks_read = 0
         self._backoff_until_s = self._measures_until_s = 0.0
@@ -130,7 +140,9 @@ class InlineQueryRunner:
             return False
         if request.connection.qualify_columns:  # only the reader threads implement this
             return False
-        self._check_growth(profile, name)
+        if (index := self._replica.databases.last_write_index(name)) != profile.checked_index:
+            profile.checked_index = index
+            self._check_growth(profile, name)
         return not profile.trials_left
 
     def try_run_now(self, request: pb.QueryRequest) -> bytes | None:
@@ -147,38 +159,68 @@ class InlineQueryRunner:
         self._accounted_at_s = now_s
         if self._used_s > ITERATION_BUDGET_S or not self.is_eligible(request) or is_backpressured(CURRENT_CLIENT.get()):
             return None
-        result = self._run_now(request, now_s)
+        (result,), newest = self._run_batch((request,), now_s, now_s)
         if self._cpu_deadline is not None:
             self._used_s += PROGRESS_HANDLER_COST_S
         if result is None:
             return None
-        (head, rows), newest = result
-        rest: bytes = pb.QueryResponse(version=version_at(newest), packed_rows=rows).SerializeToString()
-        return head + rest
+        rest = pb.QueryResponse()
+        rest.version, rest.packed_rows = version_at(newest), result[1]
+        encoded: bytes = result[0] + rest.SerializeToString()
+        return encoded
 
-    def _run_now(self, request: pb.QueryRequest, began_s: float) -> tuple[tuple[bytes, bytes], int] | None:
-        """Run a query on the event loop, or return None if it needs a reader thread.
+    def _run_batch(
+        self, requests: Sequence[pb.QueryRequest], began_s: float, end_s: float
+    ) -> tuple[Sequence[_EncodedResult | None], int]:
+        """Run the first of some queries of one database, and further ones until ``end_s``.
 
-        The result is ``((header, rows), index)``: the serialized columns, the serialized rows, and
-        the index of the last log entry that had changed the database.
+        Return their results, and the index of the last log entry that had changed the database. A result
+        is None if the query needs a reader thread.
         """
+        self._cpu_deadline, self._query_began_s = None, began_s
         if began_s < self._backoff_until_s:
-            return None
-        self._runs_long, self._cpu_deadline = False, None
-        cpu_s = time.thread_time() if began_s < self._measures_until_s else None
-        result = self._replica.databases.read_inline(request.database, partial(self._query, request))
-        # Wall time alone proves nothing, because other processes may have had the CPU.
-        is_slow = self._now_s() - began_s > SLOW_QUERY_S
-        if is_slow:
-            self._measures_until_s = self._now_s() + CPU_SAMPLING_PERIOD_S
-            if cpu_s is not None and (used_s := time.thread_time() - cpu_s) > SLOW_QUERY_S:
-                self._backoff_until_s = began_s + BACKOFF_FACTOR * used_s
+            return [None] * len(requests), 0
+        is_measured = began_s < self._measures_until_s
+        if is_measured and began_s - self._cpu_read_at_s > MAX_CPU_READING_AGE_S:
+            self._cpu_reading_s, self._cpu_read_at_s = time.thread_time(), began_s
+        run = partial(self._run_queries, requests, end_s)
+        outcome = self._replica.databases.read_inline(requests[0].database, run) or ([None] * len(requests), 0)
+        if self._now_s() - self._query_began_s > SLOW_QUERY_S:  # a slow query is the last of its batch
+            self._on_slow_query(requests[len(outcome[0]) - 1], is_measured=is_measured)
+        return outcome
+
+    def _run_queries(
+        self, requests: Sequence[pb.QueryRequest], end_s: float, session: object
+    ) -> Sequence[_EncodedResult | None]:
+        results: list[_EncodedResult | None] = []
+        batch = InlineBatch(session, self._is_late)
+        try:
+            for request in requests:
+                if results:
+                    if (now_s := self._now_s()) > end_s or batch.execution.stop_reason is not None:
+                        break
+                    self._cpu_deadline, self._query_began_s = None, now_s
+                results.append(result := self._query(request, batch))
+                if result is None:
+                    self._require_more_trials(request)
+        finally:
+            batch.close()
+        return results
+
+    def _on_slow_query(self, request: pb.QueryRequest, *, is_measured: bool) -> None:
+        """Back off if the last query was slow by its own fault, and not because other processes had the CPU."""
+        self._measures_until_s = self._now_s() + CPU_SAMPLING_PERIOD_S
+        if is_measured:
+            earlier_s = self._query_began_s - self._cpu_read_at_s  # other work cannot have used more
+            if (used_s := time.thread_time() - self._cpu_reading_s - earlier_s) > SLOW_QUERY_S:
+                self._backoff_until_s = self._query_began_s + BACKOFF_FACTOR * used_s
                 self._measures_until_s += BACKOFF_FACTOR * used_s
-        if self._runs_long or (is_slow and self._has_read_disk()):
-            profile = self._profiles.get((request.database, request.statement.sql))
-            if profile is not None:
-                profile.trials_left = TRIAL_RUNS_AFTER_SLOW
-        return None if result is None or result[0] is None else (result[0], result[1])
+        if self._has_read_disk():
+            self._require_more_trials(request)
+
+    def _require_more_trials(self, request: pb.QueryRequest) -> None:
+        if (profile := self._profiles.get((request.database, request.statement.sql))) is not None:
+            profile.trials_left = TRIAL_RUNS_AFTER_SLOW
 
     def submit(
         self,
@@ -215,100 +257,106 @@ class InlineQueryRunner:
 
     def _run(self) -> None:
         self._scheduled = False
-        end_s = self._now_s() + ITERATION_BUDGET_S
-        waiting = self._waiting
-        for _ in range(len(waiting)):
-            queued = waiting.popleft()
-            if not queued.promise.done():
-                self._serve(queued)
-            if self._now_s() > end_s:
-                break
-        if waiting:
+        now_s = self._now_s()
+        end_s = now_s + ITERATION_BUDGET_S
+        while self._waiting and now_s <= end_s:
+            if batch := self._take_batch():
+                self._serve(batch, now_s, end_s)
+            now_s = self._now_s()
+        if self._waiting:
             self._schedule()
 
-    def _serve(self, queued: _QueuedQuery) -> None:
-        request, promise, barrier, client, auth_state = queued
-        if auth_state is not self._auth_cache.fresh_state or is_backpressured(client):
-            promise.set_exception(NeedsReaderThread())
-            return
-        databases, name = self._replica.databases, request.database
-        try:
-            result = self._run_now(request, self._now_s())
-        except DqliteError as error:
-            promise.set_exception(error)
-            return
-        if result is None:
-            promise.set_exception(NeedsReaderThread())
-            return
-        (head, rows), newest = result
-        response = pb.QueryResponse.FromString(head)
-        response.packed_rows, response.version = rows, version_at(newest)
-        if barrier is None:
-            _resolve(promise, response)
-            return
-
-        def confirmed(_: Promise[None]) -> None:
-            if promise.done():
-                return
-            if barrier.error is not None:
-                _resolve(promise, barrier.error)
+    def _take_batch(self) -> list[_QueuedQuery]:
+        """Remove the next queries of one database from the queue, and return those that may still run inline."""
+        waiting, batch = self._waiting, []
+        database = waiting[0].request.database
+        for _ in range(min(len(waiting), MAX_BATCH_QUERIES)):
+            if waiting[0].request.database != database:
+                break
+            queued = waiting.popleft()
+            if queued.promise.done():
+                continue
+            if queued.auth_state is self._auth_cache.fresh_state and not is_backpressured(queued.client):
+                batch.append(queued)
             else:
-                same = databases.last_write_index(name) == newest and auth_state is self._auth_cache.fresh_state
-                _resolve(promise, response if same else NeedsReaderThread())
+                queued.promise.set_exception(NeedsReaderThread())
+        return batch
 
-        barrier.add_done_callback(confirmed)
+    def _serve(self, batch: list[_QueuedQuery], began_s: float, end_s: float) -> None:
+        try:
+            results, newest = self._run_batch([queued.request for queued in batch], began_s, end_s)
+        except DqliteError:  # on the reader threads, it fails only the queries that it concerns
+            results, newest = [None] * len(batch), 0
+        self._waiting.extendleft(reversed(batch[len(results) :]))
+        version, last = version_at(newest), batch[len(results) - 1]
+        for queued, result in zip(batch, results, strict=False):
+            if result is None:
+                queued.promise.set_exception(NeedsReaderThread())
+                continue
+            response = pb.QueryResponse.FromString(result[0])
+            response.packed_rows, response.version = result[1], version
+            if queued.barrier is None:
+                self._respond(queued, response, newest, queued is last, None)
+            else:
+                queued.barrier.add_done_callback(partial(self._respond, queued, response, newest, queued is last))
+
+    def _respond(
+        self,
+        queued: _QueuedQuery,
+        response: pb.QueryResponse,
+        newest: int,
+        is_last: bool,
+        barrier: Promise[None] | None,
+    ) -> None:
+        """Resolve a query whose barrier has ended. The last query of a batch sends the responses of all."""
+        promise = queued.promise
+        if promise.done():
+            return
+        if barrier is None:
+            promise.set_result(response)
+        elif barrier.error is not None:
+            promise.set_exception(barrier.error)
+        elif (
+            self._replica.databases.last_write_index(queued.request.database) == newest
+            and queued.auth_state is self._auth_cache.fresh_state
+        ):
+            promise.set_result(response)
+        else:
+            promise.set_exception(NeedsReaderThread())
+        if is_last and promise.flush_callbacks is not None:
+            promise.flush_callbacks()
 
     def _has_read_disk(self) -> bool:
         """Return whether this thread has read from a disk since the previous call."""
         before, self._blocks_read = self._blocks_read, resource.getrusage(RUSAGE_SCOPE).ru_inblock
         return self._blocks_read != before
 
-    def _query(self, request: pb.QueryRequest, session: object) -> tuple[bytes, bytes] | None:
+    def _query(self, request: pb.QueryRequest, batch: InlineBatch) -> _EncodedResult | None:
         statement = request.statement
-        if len(statement.parameters) > 1:
+        if statement.ByteSize() > MAX_STATEMENT_BYTES or len(runs := statement.parameters) > 1:
             return None
-        self._runs_long = True  # reset below if the result is short
-        if statement.ByteSize() > MAX_STATEMENT_BYTES:
-            return None
-        runs = values.decode_parameters(statement)
         state = (
             values.decode_connection_state(request.connection)
             if request.HasField("connection")
             else DEFAULT_CONNECTION_STATE
         )
-        parameters, registered = runs[0] if runs else (), values.decode_registered_names(request)
+        parameters = values.decode_parameter_set(runs[0]) if runs else ()
+        registered = values.decode_registered_names(request)
         try:
-            result = run_direct_query(
-                session, statement.sql, parameters, state, is_late=self._is_late, registered=registered
-            )
-        except NeedsCallbacks:
-            return None  # it may only have failed to compile under the limits of this connection
-        if result is None:  # SQLite failed the query; a reader thread reports the reason
-            return None
-        packed = self._pack(result.rows)
-        if len(packed) > unary_query.MAX_SHORT_RESULT_BYTES:
-            return None
-        try:
-            head = _encoded_header(result.columns, result.read_tables, registered is not None)
-        except NeedsReaderThread:
-            return None
-        self._runs_long = False
-        return head, packed
+            result = batch.run(statement.sql, parameters, state, registered)
+            if result is None:  # SQLite failed the query; a reader thread reports the reason
+                return None
+            if len(packed := self._pack(result.rows)) > unary_query.MAX_SHORT_RESULT_BYTES:
+                return None
+            return _encoded_header(result.columns, result.read_tables, registered is not None), packed
+        except (NeedsCallbacks, NeedsReaderThread):
+            return None  # NeedsCallbacks may only mean that it does not compile under the limits of this connection
 
     def _is_late(self) -> bool:
         if self._cpu_deadline is None:  # most queries finish before the progress handler runs
             self._cpu_deadline = CpuDeadline(0, SLOW_QUERY_S)
             self._cpu_deadline.start()
         return self._cpu_deadline.is_expired()
-
-
-def _resolve(promise: Promise[pb.QueryResponse], outcome: pb.QueryResponse | BaseException) -> None:
-    if isinstance(outcome, BaseException):
-        promise.set_exception(outcome)
-    else:
-        promise.set_result(outcome)
-    if promise.flush_callbacks is not None:
-        promise.flush_callbacks()
 
 
 @lru_cache(maxsize=256)

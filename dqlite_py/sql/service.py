@@ -349,7 +349,7 @@ class SqlService:
         if level == pb.BOUNDED or not (self._inline.is_eligible(request) and self._may_read_now(request, caller)):
             return self._read(request, caller, partial(self._wait_for_consistency, request))
         barrier = self._replica.read_barrier() if level == pb.LINEARIZABLE else None
-        if not isinstance(barrier, Promise | None):
+        if barrier is not None and not isinstance(barrier, Promise):
             return self._read(request, caller, lambda: barrier)
         fallback = partial(self._read, request, caller, lambda: barrier)
         return self._inline.submit(request, barrier, fallback)

@@ -13,7 +13,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, ChangeCounters, StatementError
 from dqlite_py.sqltext import fold_case
 from dqlite_py.system.time_slices import wait_if_slice_expired
-from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE, ConnectionState
+from dqlite_py.user_sql.connection_state import ConnectionState
 from dqlite_py.user_sql.programs import RegisteredNames
 from dqlite_py.user_sql.statements import ExecutionResult, Parameters, Row, StatementRunner, Value
 from dqlite_py.user_sql.table_access import TableSet
@@ -28,18 +28,15 @@ _SHORT_ARRAY, _ARRAY_32 = 0x90, 0xDD  # MessagePack's tags for up to 15 items, a
 
 
 def decode_parameters(statement: pb.Statement) -> list[Parameters]:
-    """Decode a statement's parameter sets, one for each execution.
+    """Decode a statement's parameter sets, one for each execution."""
+    return list(map(decode_parameter_set, statement.parameters))
 
-    A set of positional parameters becomes a tuple, and a set of named parameters becomes a dict.
-    """
-    runs: list[Parameters] = []
-    for run in statement.parameters:
-        positional = run.positional
-        if not positional and run.named:
-            runs.append(_named_values(run))
-        else:
-            runs.append(tuple([decode_value(value) for value in positional]))
-    return runs
+
+def decode_parameter_set(run: pb.Parameters) -> Parameters:
+    """Decode positional parameters into a tuple, or named parameters into a dict."""
+    # An unset field is false, and reading it is much cheaper than asking which field is set.
+    positional = [one.integer or one.text or one.real or one.blob or decode_value(one) for one in run.positional]
+    return tuple(positional) or _named_values(run) or ()
 
 
 def _named_values(run: pb.Parameters) -> dict[str, Value]:
@@ -68,18 +65,17 @@ def decode_connection_state(connection: pb.Connection, version: int = 0) -> Conn
 
     ``version`` is the database's current version, from which ``PRAGMA data_version`` is computed.
     """
-    if not connection.ByteSize():
-        return ConnectionState(data_version=version) if version else DEFAULT_CONNECTION_STATE
-    return ConnectionState(
-        foreign_keys=connection.foreign_keys if connection.HasField("foreign_keys") else None,
-        recursive_triggers=connection.recursive_triggers,
-        ignore_check_constraints=connection.ignore_check_constraints,
-        legacy_alter_table=connection.legacy_alter_table,
-        last_insert_rowid=connection.last_insert_rowid,
-        changes=connection.changes,
-        total_changes=connection.total_changes,
-        qualify_columns=connection.qualify_columns,
-        data_version=version - connection.own_versions,
+    return ConnectionState(  # keyword arguments would double the time
+        connection.foreign_keys if connection.HasField("foreign_keys") else None,
+        connection.recursive_triggers,
+        connection.ignore_check_constraints,
+        connection.legacy_alter_table,
+        connection.last_insert_rowid,
+        connection.changes,
+        connection.total_changes,
+        version - connection.own_versions,
+        False,
+        connection.qualify_columns,
     )
 
 

@@ -72,7 +72,6 @@ def run_direct_query(
     parameters: Parameters,
     state: ConnectionState = DEFAULT_CONNECTION_STATE,
     *,
-    is_late: Callable[[], bool] | None = None,
     registered: RegisteredNames | None = None,
 ) -> DirectQueryResult | None:
     """Run one query on the caller's thread, on a read-only connection outside of a transaction.
@@ -80,24 +79,42 @@ def run_direct_query(
     Returns None if the statement is rejected, must run on the leader, or has too large a result.
     Raises apsw.Error for a failure that the statement did not cause, and NeedsCallbacks if the query
     may need one of the ``registered`` functions, which are not installed.
-
-    Pass the timeout check ``is_late`` when calling from the event loop. The query is then
-    interrupted after a small number of SQLite's VM steps or when ``is_late`` returns True, and the
-    connection refuses large values from then on.
     """
     assert isinstance(connection, apsw.Connection)
     authorizer = Authorizer.for_connection(connection)
-    if is_late is None:
-        authorizer.state.apply(state)
-        return _run_direct_query(connection, authorizer, sql, parameters, None, registered)
-    authorizer.inline_limits = authorizer.inline_limits or InlineLimits(connection, authorizer)
-    authorizer.inline_limits.begin(state, is_late)
-    execution = STATEMENT_SUPERVISOR.start(connection, authorizer.inline_limits)
-    try:
-        return _run_direct_query(connection, authorizer, sql, parameters, execution, registered)
-    finally:
-        STATEMENT_SUPERVISOR.finish(execution)
-        authorizer.limits.trim_caches(None)
+    authorizer.state.apply(state)
+    return _run_direct_query(connection, authorizer, sql, parameters, None, registered)
+
+
+class InlineBatch:
+    """Queries that run back to back on the event loop, and are registered with the watchdog once.
+
+    Each query has its own limits: it is interrupted after a small number of SQLite's VM steps or when
+    ``is_late`` returns True. The connection refuses large values from then on. The caller must ``close``
+    the batch, and must not continue it once ``execution.stop_reason`` is set.
+    """
+
+    __slots__ = ("_authorizer", "_connection", "_is_late", "_limits", "execution")
+
+    def __init__(self, connection: object, is_late: Callable[[], bool]) -> None:
+        assert isinstance(connection, apsw.Connection)
+        self._connection, self._is_late = connection, is_late
+        self._authorizer = authorizer = Authorizer.for_connection(connection)
+        self._limits = authorizer.inline_limits = authorizer.inline_limits or InlineLimits(connection, authorizer)
+        self._limits.watchdog_checks = 0
+        self.execution = STATEMENT_SUPERVISOR.start(connection, self._limits)
+
+    def run(
+        self, sql: str, parameters: Parameters, state: ConnectionState, registered: RegisteredNames | None
+    ) -> DirectQueryResult | None:
+        """Run a query like ``run_direct_query``. The result is also None if a limit has stopped the query."""
+        self._limits.begin(state, self._is_late)
+        return _run_direct_query(self._connection, self._authorizer, sql, parameters, self.execution, registered)
+
+    def close(self) -> None:
+        """End the supervision."""
+        STATEMENT_SUPERVISOR.finish(self.execution)
+        self._authorizer.limits.trim_caches(None)
 
 
 def _run_direct_query(
@@ -136,7 +153,7 @@ def _run_direct_query(
             return None
     except BaseException as error:
         cursor.close(True)  # or the traceback would keep the read transaction open
-        was_stopped = inline is not None and inline.stop_reason is not None
+        was_stopped = inline is not None and (inline.stop_reason is not None or isinstance(error, apsw.InterruptError))
         is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_caused_by_statement(error))
         if is_foreign or not isinstance(error, (*TRANSLATED_ERRORS, TypeError)):
             raise

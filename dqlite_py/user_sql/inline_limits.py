@@ -57,7 +57,7 @@ class InlineLimits:
 
     def __init__(self, connection: apsw.Connection, authorizer: InlineLimitsAuthorizer) -> None:
         self._authorizer = authorizer
-        self._progress_checks = self._watchdog_checks = 0
+        self._progress_checks = self.watchdog_checks = 0
         self._is_late: Callable[[], bool] = bool
         self._applied_state: ConnectionState | None = None
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_INLINE_VALUE_BYTES)
@@ -76,8 +76,9 @@ class InlineLimits:
 
         The statement is interrupted once the timeout check ``is_late`` returns True.
         """
-        self._progress_checks, self._watchdog_checks, self._is_late = 0, 0, is_late
-        if state is not self._applied_state:
+        self._progress_checks, self.watchdog_checks, self._is_late = 0, 0, is_late
+        if state != self._applied_state:
+            self._applied_state = None  # applying it may fail halfway
             self._authorizer.state.apply(state)
             self._applied_state = state
 
@@ -93,8 +94,8 @@ class InlineLimits:
         False. Later calls return True, because the statement has then run for at least one whole
         period.
         """
-        self._watchdog_checks += 1
-        return self._watchdog_checks >= _MAX_WATCHDOG_CHECKS
+        self.watchdog_checks += 1
+        return self.watchdog_checks >= _MAX_WATCHDOG_CHECKS
 
     def page_faults(self) -> int:
         """Return 0, because page faults are not measured for statements on the event loop.

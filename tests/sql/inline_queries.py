@@ -22,14 +22,16 @@ class InlineQueryCounter:
     """Counts the queries that a member has tried inline, and those that completed there."""
 
     def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.attempted = self.completed = 0
+        self.batches = self.attempted = self.completed = 0
         databases = member.replica.databases
         read_now = databases.read_inline
 
         def counting(*arguments: Any) -> Any:
-            self.attempted += 1
             found = read_now(*arguments)
-            self.completed += found is not None and found[0] is not None
+            results = [None] if found is None else found[0]
+            self.batches += 1
+            self.attempted += len(results)
+            self.completed += len(results) - results.count(None)
             return found
 
         monkeypatch.setattr(databases, "read_inline", counting)

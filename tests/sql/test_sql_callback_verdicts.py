@@ -140,7 +140,7 @@ def test_read_and_query_run_only_what_needs_no_callbacks(tmp_path: Path) -> None
         def request(sql: str, database: str = NAME, **fields: Any) -> pb.QueryRequest:
             return pb.QueryRequest(database=database, statement=statement(sql), callbacks=UPPER, **fields)
 
-        with patch.object(inline_query, "run_direct_query", wraps=inline_query.run_direct_query) as inline:
+        with patch.object(inline_query, "InlineBatch", wraps=inline_query.InlineBatch) as inline:
             for sql, runs in (("SELECT a FROM u", True), ("SELECT upper(a) FROM u", False)) * 5:
                 response = await member.sql.query_unary(request(sql, packs_rows=True), None)
                 assert (response.needs_no_callbacks, bool(response.packed_rows), response.unfinished) == (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from itertools import count, repeat
 from pathlib import Path
 from types import SimpleNamespace
@@ -282,5 +283,45 @@ def test_a_repeated_query_describes_views_and_virtual_tables_alike(tmp_path: Pat
         first = rows(await read(leader, sql))
         assert first
         assert [rows(await read(leader, sql)) for _ in range(3)] == [first] * 3
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_queries_of_one_batch_get_their_own_results_and_fail_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    counting = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT ?) SELECT count(*) FROM r"
+    own = "SELECT a * 1000 + last_insert_rowid() + ? FROM t"
+    monkeypatch.setattr("dqlite_py.sql.unary_query.MAX_SHORT_CPU_S", 10.0)
+    rng = random.Random(seed)
+
+    async def check(member: Any, kind: str) -> None:
+        number, (factor, database) = rng.randrange(100), rng.choices(((1, NAME), (2, "other")), (9, 1))[0]
+        query, expected = {
+            "own": (statement(own, [number]), [factor * 1000 + 2 * number]),
+            "long": (statement(counting, [5000]), [5000]),
+            "failing": (statement("SELECT json(?)", ["{"]), "malformed JSON"),
+        }[kind]
+        level, state = rng.choice((pb.LOCAL, pb.LINEARIZABLE)), pb.Connection(last_insert_rowid=number)
+        response = await read(member, statement=query, database=database, consistency=level, connection=state)
+        assert (response.error.message or rows(response)) == expected
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        assert isinstance(leader, SqlReplica)
+        await leader.replica.databases.create("other")
+        create = pb.ExecuteRequest(database="other", statements=[statement("CREATE TABLE t AS SELECT 2 AS a")])
+        await leader.sql.execute(create, None)
+        for database in (NAME, "other"):
+            for sql in (own, counting, "SELECT json(?)"):
+                await read(leader, statement=statement(sql, [1]), database=database)
+        counted, readings = InlineQueryCounter(leader, monkeypatch), count()
+        monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: next(readings) / 8000)  # some batches end early
+        monkeypatch.setattr(leader.sql._inline, "_is_late", bool)
+        kinds = rng.choices(("own", "long", "failing"), (10, 1, 1), k=120)
+        await asyncio.gather(*(check(leader, kind) for kind in kinds))
+        assert counted.attempted == len(kinds) > 2 * counted.batches
+        assert counted.completed > kinds.count("own") // 2  # on a busy machine, a watchdog may stop a few
 
     play_sql(tmp_path, scene)

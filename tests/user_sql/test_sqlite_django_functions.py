@@ -16,9 +16,10 @@ from dqlite_py.user_sql.app_functions import AppFunctions
 from dqlite_py.user_sql.authorizer import Authorizer
 from dqlite_py.user_sql.client_functions import Kind, Registration
 from dqlite_py.user_sql.connection_state import ConnectionState
-from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
+from dqlite_py.user_sql.direct_query import DirectQueryResult
 from tests.kit.collecting_runner import CollectingRunner
 from tests.kit.requirements import require_module
+from tests.user_sql.inline_batches import run_inline_query
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
 ZONES = [(None, None), ("UTC", "UTC"), ("Europe/Berlin", "UTC"), ("UTC+03:00", "UTC")]
@@ -165,8 +166,8 @@ def test_a_search_ends_with_its_statement() -> None:
 
 def test_regular_expressions_never_run_on_the_event_loop() -> None:
     connection = apsw.Connection(":memory:")
-    assert run_direct_query(connection, "SELECT 'a' REGEXP 'a'", (), is_late=lambda: False) is None
-    assert run_direct_query(connection, "SELECT md5('a')", (), is_late=lambda: False) is not None
+    assert run_inline_query(connection, "SELECT 'a' REGEXP 'a'", ()) is None
+    assert run_inline_query(connection, "SELECT md5('a')", ()) is not None
     connection.close(True)
 
 

@@ -24,10 +24,10 @@ from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.user_sql import change_log
-from dqlite_py.user_sql.direct_query import run_direct_query
 from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.models import hostile_sql
 from tests.kit.simulation.replicated import create, execute, statement
+from tests.user_sql.inline_batches import run_inline_query
 
 BUDGET_BYTES = 32 << 20
 SORT = f"""{hostile_sql.ENDLESS} SELECT count(*) FROM (
@@ -75,7 +75,7 @@ def test_a_hostile_statement_ends_within_the_budget(database: Database, kind: st
         write(database, f"INSERT INTO sink SELECT 1 FROM ({hostile.sql})", hostile.parameters, 0.1)
     if len(hostile.sql) < 4096:
         database.read_inline(
-            lambda session: run_direct_query(session, hostile.sql, hostile.parameters, is_late=bool),
+            lambda session: run_inline_query(session, hostile.sql, hostile.parameters),
             is_one_statement=True,
         )
     assert apsw.memory_high_water(False) <= STATEMENT_SUPERVISOR.budget_bytes * 3 // 2

@@ -14,7 +14,7 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.errors import CopyRefused, ReadInterrupted
+from dqlite_py.errors import CopyRefused
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
@@ -26,6 +26,7 @@ from dqlite_py.vfs import files as vfs_files
 from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.simulation.replicated import create, execute, image
 from tests.user_sql.attempts import attempt
+from tests.user_sql.inline_batches import run_inline_query
 
 
 @pytest.fixture
@@ -287,15 +288,14 @@ def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database
     state = ConnectionState(last_insert_rowid=7, changes=2)
 
     def looked(session: Any, sql: str, *more: Any) -> Any:
-        found = run_direct_query(session, sql, (), *more, is_late=lambda: False)
+        found = run_inline_query(session, sql, (), *more)
         return found and found.rows
 
     last = "SELECT last_insert_rowid(), changes()"
     assert database.read(lambda session: looked(session, last, state)) == [(7, 2)]
     assert database.read(lambda session: looked(session, last)) == [(0, 0)], "another's connection"
     long = f"SELECT count(*) FROM {MANY_ROWS.format(10**6)}"
-    with pytest.raises(ReadInterrupted):
-        database.read(lambda session: looked(session, long))
+    assert database.read(lambda session: looked(session, long)) is None
     assert database.read(lambda session: looked(session, "SELECT 1")) == [(1,)]
 
 
@@ -303,7 +303,7 @@ def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database
 def test_a_function_of_quadratic_cost_never_runs_inline(database: Database, function: str) -> None:
     sql, triangle = f"SELECT {function}(?1, ?1)", ("[[0,0],[1,0],[0,1],[0,0]]",)
     assert database.read(lambda session: run_direct_query(session, sql, triangle)) is not None
-    assert database.read_inline(lambda session: run_direct_query(session, sql, triangle, is_late=bool)) is None
+    assert database.read_inline(lambda session: run_inline_query(session, sql, triangle)) is None
 
 
 MANY_ROWS = "(WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT * FROM r)"
