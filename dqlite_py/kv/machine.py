@@ -78,7 +78,7 @@ class EtcdStateMachine:
 
     validates_before_writing = True
     has_derived_state = True
-    on_results = write_intent = None
+    before_commit = on_results = write_intent = None
 
     can_run_inline = staticmethod(commands.touches_few_rows)
     encode_command = staticmethod(commands.encode_command)

@@ -89,6 +89,13 @@ class StateMachine(Protocol):
         """The facts about the running transaction that quota and disk-space checks need; None if neither applies."""
 
     @property
+    def before_commit(self) -> Callable[[SqlConnection], None] | None:
+        """(on the writer thread) An optional last step of a batch, for writes that its commands share.
+
+        It does not run if all commands have failed. If it fails, the whole batch is rolled back.
+        """
+
+    @property
     def on_results(self) -> Callable[[Sequence[Any], int, bool], None] | None:
         """(on the event loop) An optional callback for the results of each batch of commands.
 

@@ -1,6 +1,6 @@
 """Idempotency keys: a request that is retried under the same key takes effect only once.
 
-For each key, a record with the response is written in the same savepoint as the request's changes
+For each key, a record with the response is written in the same transaction as the request's changes
 (invariant "atomic idempotency keys"). Old records are deleted eventually. To keep that safe, each
 key begins with a database version that the client knew before it first sent the request. If that
 version is so old that the record may have been deleted, the key is refused.
@@ -13,20 +13,25 @@ bounds the total size of the records.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final
 
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.kv.range_encoding import encode_varint
+from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency_table
-from dqlite_py.sql.idempotency_table import IdempotencyTable, SqliteConnection
+from dqlite_py.sql.idempotency_table import IdempotencyTable, RecordRow, SqliteConnection
 from dqlite_py.sql.versions import index_of
 from dqlite_py.sqlite.schema_errors import MissingTableError
+from dqlite_py.user_sql.authorizer import writing_server_tables
 
 RETAINED_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
 MAX_STORED_RESPONSE_BYTES: Final = 1 << 20
 MAX_VERSION_DIGITS: Final = 20  # int() refuses strings with thousands of digits
 
+_STATEMENTS_TAG: Final = pb.ExecuteRequest.STATEMENTS_FIELD_NUMBER << 3 | 2
 _SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
 _RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
 _NEWEST_OF_CLIENT: Final = """SELECT key, entry, sha256, response, owner FROM _dqlite_requests
@@ -57,8 +62,64 @@ def fingerprint(request: bytes) -> bytes:
     return sha256(request).digest()
 
 
+def statements_fingerprint(statements: Iterable[pb.Statement]) -> bytes:
+    """Return the fingerprint of an ExecuteRequest that has only these statements, without copying them into one."""
+    digest = sha256()
+    for statement in statements:
+        encoded = statement.SerializeToString(deterministic=True)
+        digest.update(b"%c%b%b" % (_STATEMENTS_TAG, encode_varint(len(encoded)), encoded))
+    return digest.digest()
+
+
+class RecordBatch:
+    """The idempotency records of one batch of requests, which share one load and one save of the table's state.
+
+    Pass it to ``find_record`` and ``store_record``. Call ``roll_back_to`` after every rollback, and
+    ``write`` before the commit. Writer thread only.
+    """
+
+    def __init__(self) -> None:
+        # The newest record of each client or plain key; None if that record is already in the table.
+        self.unwritten: dict[str, RecordRow | None] = {}
+        self.history: list[tuple[str, RecordRow | None]] = []  # all assignments to ``unwritten``, in order
+        self._table: IdempotencyTable | None = None
+        self._has_rolled_back = False  # perhaps a change of the schema, whose cached facts are then stale
+
+    def table(self, session: SqliteConnection) -> IdempotencyTable:
+        """Return the table's state, which does not count the unwritten records."""
+        self._table = self._table or _load_table(session)
+        return self._table
+
+    def add(self, session: SqliteConnection, row: RecordRow) -> None:
+        """Add a record. One with a large response is written at once, so that the batch holds little memory."""
+        key, _, _, response, _ = row
+        is_small = len(response) <= idempotency_table.SMALL_RESPONSE_BYTES
+        if not is_small:
+            with writing_server_tables(session):
+                self.table(session).put([row])
+        name = key[: -idempotency_table.SEQUENCE_DIGITS] if idempotency_table.key_has_sequence_number(key) else key
+        self.unwritten[name] = kept = row if is_small else None
+        self.history.append((name, kept))
+
+    def roll_back_to(self, history_length: int) -> None:
+        """Forget the records that were added since ``history`` had this length."""
+        self._table, self._has_rolled_back = None, True
+        if history_length < len(self.history):
+            del self.history[history_length:]
+            self.unwritten = dict(self.history)
+
+    def write(self, session: SqliteConnection, last_index: int) -> None:
+        """Write the records, run one step of cleanup, and begin an empty batch."""
+        if self.history:
+            with writing_server_tables(session, refresh=self._has_rolled_back):
+                table = self.table(session)
+                _write_records(table, filter(None, self.unwritten.values()))
+                table.run_cleanup_step(last_index, RETAINED_ENTRIES)
+        self.unwritten, self.history, self._table, self._has_rolled_back = {}, [], None, False
+
+
 def find_record(
-    session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = ""
+    session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = "", batch: RecordBatch | None = None
 ) -> tuple[int, bytes] | None:
     """Look up whether a request with this idempotency key has already run.
 
@@ -72,7 +133,8 @@ def find_record(
     sequenced = _SEQUENCED.fullmatch(key) is not None
     if not sequenced and idempotency_table.key_has_sequence_number(key):
         raise InvalidKey
-    rows = _lookup(session, key, sequenced=sequenced)
+    unwritten = batch and batch.unwritten.get(key[: -idempotency_table.SEQUENCE_DIGITS] if sequenced else key)
+    rows: list[Any] | None = [unwritten] if unwritten else _lookup(session, key, sequenced=sequenced)
     if rows is None:
         return None
     for stored_key, entry, stored, response, name in rows:
@@ -90,7 +152,8 @@ def find_record(
         if stored != expected_fingerprint:
             raise InvalidKey
         return entry, response
-    if index_of(int(version)) < _load_table(session).eviction_horizon_index(sequenced, user):
+    table = _load_table(session) if batch is None else batch.table(session)
+    if index_of(int(version)) < table.eviction_horizon_index(sequenced, user):
         raise KeyForgotten
     return None
 
@@ -118,6 +181,7 @@ def store_record(
     user: str = "",
     *,
     run_cleanup: bool = True,
+    batch: RecordBatch | None = None,
 ) -> None:
     """Store a request's response under its idempotency key, so that a retry can return it.
 
@@ -126,13 +190,20 @@ def store_record(
     database.
 
     With ``run_cleanup``, a bounded number of old records is also deleted. The caller should request
-    that once per log entry.
+    that once per log entry. With a ``batch``, both the write and the cleanup are left to it.
     """
-    record, table = (key, last_index, request_fingerprint, response, user), None
-    if not idempotency_table.replace_record(session, *record):
-        (table := _load_table(session)).put(*record)
+    row = key, last_index, request_fingerprint, response, user
+    if batch is not None:
+        batch.add(session, row)
+        return
+    _write_records(table := _load_table(session), [row])
     if run_cleanup:
-        (table or _load_table(session)).run_cleanup_step(last_index, RETAINED_ENTRIES)
+        table.run_cleanup_step(last_index, RETAINED_ENTRIES)
+
+
+def _write_records(table: IdempotencyTable, rows: Iterable[RecordRow]) -> None:
+    if added := [row for row in rows if not idempotency_table.replace_record(table.session, *row)]:
+        table.put(added)
 
 
 def migrate_table(session: SqliteConnection) -> bool:

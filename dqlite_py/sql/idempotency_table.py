@@ -9,6 +9,7 @@ the table, so they are rolled back, replicated and restored together with the re
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -18,6 +19,7 @@ import msgpack
 from dqlite_py.sqlite.schema_errors import MissingTableError
 
 SqliteConnection: TypeAlias = Any  # an apsw connection, whose rows are untyped
+RecordRow: TypeAlias = tuple[str, int, bytes, bytes, str]  # key, entry, fingerprint, response and owner
 
 MAX_RECORD_BYTES: Final = 16 << 20  # total of all records, including small responses
 MAX_RESPONSE_BYTES: Final = 8 << 20  # total of all other responses
@@ -96,10 +98,7 @@ def replace_record(
     if len(response) > SMALL_RESPONSE_BYTES or not key_has_sequence_number(key):
         return False
     steps = -(-len(response) // SIZE_STEP_BYTES)
-    try:
-        session.execute(_REPLACE, (key, entry, fingerprint, response, owner, *client_key_range(key), steps))
-    except MissingTableError:
-        return False
+    session.execute(_REPLACE, (key, entry, fingerprint, response, owner, *client_key_range(key), steps))
     return bool(session.changes())
 
 
@@ -161,7 +160,7 @@ class _Pool:
 class IdempotencyTable:
     """The idempotency table and its size accounting, as the current write transaction sees them.
 
-    An instance is valid for one request.
+    An instance is valid until a rollback, a commit, or a write through another instance.
     """
 
     session: SqliteConnection
@@ -271,32 +270,41 @@ class IdempotencyTable:
                 floor = max(floor, pool.floor)
         return floor
 
-    # --- adding a record ------------------------------------------------------------------------
-    def put(self, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str) -> None:
-        """Store an idempotency record.
+    # --- adding records -------------------------------------------------------------------------
+    def put(self, rows: Sequence[RecordRow]) -> None:
+        """Store idempotency records, and then count the table's pages and save its state once.
 
-        If its key has a sequence number, it replaces the previous record of the same client.
+        A record whose key has a sequence number replaces the previous record of the same client.
 
-        If a size limit is exceeded, about as many bytes are evicted as the new record adds.
+        If a size limit is exceeded, about as many bytes are evicted as each new record adds.
         """
         pages_before = self._used_pages()
-        if key_has_sequence_number(key):
-            newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
-            for row in self.session.execute(newest, client_key_range(key)).fetchall():
-                self._delete(IdempotencyRecord(*row))
-        row = key, entry, fingerprint, response, owner
-        self.session.execute("INSERT INTO _dqlite_requests VALUES(?, ?, ?, ?, ?)", row)
-        record = IdempotencyRecord(key, entry, len(fingerprint), len(response), owner)
-        self._count(record, 1)
-        for name, size_bytes in record.bytes_by_pool().items():
-            self._evict(records=name.content == "records", max_bytes=size_bytes, spared=key)
+        for row in rows:
+            self._insert(row)
         if self._account_pages(pages_before) < 0:
             self._shrink_file()
         self._save()
 
-    def _count(self, record: IdempotencyRecord, sign: int) -> None:
-        for name, size_bytes in record.bytes_by_pool().items():
-            self.pools.setdefault(name, _Pool()).size_bytes += sign * size_bytes
+    def _insert(self, row: RecordRow) -> None:
+        key, entry, fingerprint, response, owner = row
+        if key_has_sequence_number(key):
+            newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
+            for previous in self.session.execute(newest, client_key_range(key)).fetchall():
+                self._delete(IdempotencyRecord(*previous))
+        self.session.execute("INSERT INTO _dqlite_requests VALUES(?, ?, ?, ?, ?)", row)
+        added = self._count(IdempotencyRecord(key, entry, len(fingerprint), len(response), owner), 1)
+        if self._is_over_a_limit():
+            for name, size_bytes in added.items():
+                self._evict(records=name.content == "records", max_bytes=size_bytes, spared=key)
+
+    def _count(self, record: IdempotencyRecord, sign: int) -> dict[EvictionPoolId, int]:
+        """Add a record to the size counters, or subtract it. Return its size in each pool."""
+        sizes = record.bytes_by_pool()
+        for name, size_bytes in sizes.items():
+            if (pool := self.pools.get(name)) is None:
+                pool = self.pools[name] = _Pool()
+            pool.size_bytes += sign * size_bytes
+        return sizes
 
     def _delete(self, record: IdempotencyRecord) -> None:
         self.session.execute("DELETE FROM _dqlite_requests WHERE key = ?", (record.key,))

@@ -39,9 +39,9 @@ class SqlWriteIntent:
         self._may_add = False  # the latest statement may add data
         self._statements: StatementRunner | None = None
         self._stored_bytes = 0  # size of the idempotency records when the transaction began
-        # Facts about the schema, valid while its token is the same.
-        self._schema: int | None = None
-        self._has_delete_trigger = self._logs_changes = False
+        self._page_bytes = 0  # read on first use; it never changes
+        self._schema: int | None = None  # the token of the schema for which the next attribute holds
+        self._has_delete_trigger = False
 
     def set_quota(self, quota_bytes: int) -> None:
         """Apply a new quota, also to the open transaction; 0 means none. Any thread may call this."""
@@ -51,7 +51,7 @@ class SqlWriteIntent:
     def reset(self) -> None:
         """Forget the previous transaction."""
         self.is_subject_to_budget = True
-        self._has_added = self._may_add = False
+        self._has_added = self._may_add = self._request_has_added = self._request_may_add = False
         self._statements, self._deletion_growth_bytes = None, 0
 
     @property
@@ -76,13 +76,23 @@ class SqlWriteIntent:
         adds to the change log (the table behind change feeds).
         """
         records_bytes = self._stored_bytes + _RECORDS_BYTES + self._deletion_growth_bytes
-        if self._statements is None or not self._logs_changes:
+        if self._statements is None or not self._statements.logs_changes:
             return records_bytes
         return records_bytes + self._statements.change_log_growth_bytes + change_log.MAX_STATEMENT_CHANGE_BYTES
 
-    def before_statement(
-        self, session: SqlConnection, statements: StatementRunner, sql: str, *, begins_request: bool = False
-    ) -> None:
+    def begin_request(self, session: SqlConnection) -> int:
+        """Begin the next request of a batch. Return the size of the database if it has a quota, or else 0."""
+        self._request_has_added = self._request_may_add = False
+        return self.quota_bytes and self.database_size_bytes(session)
+
+    def database_size_bytes(self, session: SqlConnection) -> int:
+        """Return the size of the database as the transaction sees it, free pages included."""
+        if not self._page_bytes:
+            ((self._page_bytes,),) = session.execute("PRAGMA page_size")
+        ((page_count,),) = session.execute("PRAGMA page_count")
+        return int(page_count * self._page_bytes)
+
+    def before_statement(self, session: SqlConnection, statements: StatementRunner, sql: str) -> None:
         """Record whether the statement that is about to run may add data to the database.
 
         An empty ``sql`` stands for a write that is not a statement, such as a blob write. A DELETE
@@ -90,28 +100,22 @@ class SqlWriteIntent:
         anything.
         """
         self._has_added |= self._may_add
-        is_first = begins_request or self._statements is None
-        self._request_has_added = not is_first and (self._request_has_added or self._request_may_add)
+        self._request_has_added |= self._request_may_add
         if self.quota_bytes and self._statements is None:
             self._stored_bytes = idempotency.idempotency_table_bytes(session)
         self._statements = statements
         analysis = analyze(sql)
-        deletes = not self._has_added and analysis.first_word == "DELETE"
         frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
-        adds_nothing = frees_pages or analysis.first_word in _ADD_NOTHING
-        self._request_may_add = not (adds_nothing or analysis.verb == "DELETE")
+        self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING)
+        self._request_may_add = self._may_add and analysis.verb != "DELETE"
         if self.quota_bytes and analysis.verb in {"DELETE", "DROP"}:
             self._allow_deletion_growth(session)
-        if deletes or self.quota_bytes:
-            self._read_schema(session)
-        if deletes:
-            self._may_add = self._has_delete_trigger
-        elif not self._has_added:
-            self._may_add = not adds_nothing
+        if analysis.first_word == "DELETE" and not self._has_added:
+            self._may_add = self._schema_has_delete_trigger(session)
 
     def _allow_deletion_growth(self, session: SqlConnection) -> None:
         if not self._deletion_limit_bytes:
-            size_bytes = max(self.quota_bytes, database_size_bytes(session))
+            size_bytes = max(self.quota_bytes, self.database_size_bytes(session))
             self._deletion_limit_bytes = size_bytes + max(size_bytes, _MIN_DELETION_GROWTH_BYTES)
         self._deletion_growth_bytes = self._deletion_limit_bytes // 2
 
@@ -120,16 +124,9 @@ class SqlWriteIntent:
         self._may_add &= writes
         self._request_may_add &= writes
 
-    def _read_schema(self, session: SqlConnection) -> None:
+    def _schema_has_delete_trigger(self, session: SqlConnection) -> bool:
         token = special_schema_hash(session)
         if token != self._schema:
             ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER.format(schema_source(session)))
-            ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)
-            self._has_delete_trigger, self._logs_changes = bool(has_trigger), bool(kept_bytes)
-            self._schema = token
-
-
-def database_size_bytes(session: SqlConnection) -> int:
-    """Return the size of the database as the transaction sees it, free pages included."""
-    ((page_count,),), ((page_bytes,),) = session.execute("PRAGMA page_count"), session.execute("PRAGMA page_size")
-    return int(page_count * page_bytes)
+            self._has_delete_trigger, self._schema = bool(has_trigger), token
+        return self._has_delete_trigger

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from dqlite_py import released_errors
 from dqlite_py.errors import TooManyRequests
@@ -21,7 +21,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
-from dqlite_py.sql.intent import SqlWriteIntent, database_size_bytes
+from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterTimeMeter
@@ -45,6 +45,7 @@ from dqlite_py.user_sql.statements import StatementRunner
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, union_tables
 
 T = TypeVar("T")
+_SavepointState: TypeAlias = tuple[tuple[bool, TableSet], int]
 log = logging.getLogger(__name__)
 
 MAX_RESULT_BYTES: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by default
@@ -121,6 +122,7 @@ class SqlMachine:
         self._last_index = 0  # the entry on which the current batch builds
         # Whether requests of the current batch may have written anything, and which tables.
         self._written: tuple[bool, TableSet] = False, NO_TABLES
+        self._records = idempotency.RecordBatch()
         self._is_first_batch = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
         self.write_history = TableWriteHistory()
@@ -195,22 +197,23 @@ class SqlMachine:
         return outcome
 
     def _execute_once(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
-        request, fingerprint = command.request, b""
-        if request.idempotency_key:
-            statements_only = pb.ExecuteRequest(statements=request.statements)
-            fingerprint = idempotency.fingerprint(statements_only.SerializeToString(deterministic=True))
-            stored = idempotency.find_record(session, request.idempotency_key, fingerprint, command.user)
+        request = command.request
+        if key := request.idempotency_key:
+            fingerprint = idempotency.statements_fingerprint(request.statements)
+            stored = idempotency.find_record(session, key, fingerprint, command.user, self._records)
             if stored is not None:
                 return _stored_outcome(*stored, may_read=command.may_read)
         self._require_unchanged(request)
+        written, tables = self._written
+        version = version_at(self._last_index) + written  # odd after a write of the same batch
         kept_bytes = command.change_log_bytes
         if kept_bytes is None:
-            outcome = self._run(session, command)
+            outcome = self._run(session, command, version)
         else:
             with writing_server_tables(session, refresh=True):
                 change_log.set_retention(session, kept_bytes, self._last_index)
             outcome = SqlOutcome(pb.ExecuteResponse(results=[pb.Result()]), may_have_written=True)
-        if fingerprint:
+        if key:
             response_bytes = outcome.response.SerializeToString()
             if len(response_bytes) > idempotency.MAX_STORED_RESPONSE_BYTES:
                 raise whole_request_error(
@@ -218,22 +221,17 @@ class SqlMachine:
                     "the result is too large to store with the idempotency key. Nothing was committed: return fewer "
                     "rows",
                 )
-            record = (request.idempotency_key, self._last_index, fingerprint, response_bytes, command.user)
-            with writing_server_tables(session):
-                idempotency.store_record(session, *record, run_cleanup=not self._written[0])
+            idempotency.store_record(
+                session, key, self._last_index, fingerprint, response_bytes, command.user, batch=self._records
+            )
             outcome.may_have_written = True
-        outcome.response.previous_version = self._version()
-        written, tables = self._written
+        outcome.response.previous_version = version
         self._written = written or outcome.may_have_written, union_tables(tables, outcome.tables)
         return outcome
 
-    def _version(self) -> int:
-        """Return the database version that the next request sees.
-
-        It is twice the index of the last log entry that changed the database, plus 1 if an earlier
-        request of the current batch has written.
-        """
-        return version_at(self._last_index) + self._written[0]
+    def before_commit(self, session: SqlConnection) -> None:
+        """Write the idempotency records of the batch."""
+        self._records.write(session, self._last_index)
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
         """Raise StatementError if data that the client has read has been written since."""
@@ -241,15 +239,19 @@ class SqlMachine:
         if command.reads:
             holds = self.write_history.are_reads_current(command.reads, tables)
         else:
-            version = 0 if command.HasField("callbacks") else command.expected_version
-            holds = not version or (version == version_at(self._last_index) and not written)
+            version = command.expected_version
+            holds = (
+                not version
+                or command.HasField("callbacks")
+                or (version == version_at(self._last_index) and not written)
+            )
         if not holds:
             raise whole_request_error(
                 SQLITE_BUSY_SNAPSHOT,
                 "another writer changed the database after this transaction read it. Nothing was committed: retry",
             )
 
-    def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
+    def _run(self, session: SqlConnection, command: SqlCommand, version: int) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
         _start_unless_ended(cpu_deadline)
         statements = StatementRunner(
@@ -258,16 +260,17 @@ class SqlMachine:
             deadline=cpu_deadline,
             may_return_rows=command.may_read,
             continue_on_error=request.each,
-            state=values.decode_write_connection_state(request, self._version()),
+            state=values.decode_write_connection_state(request, version),
             may_write=True,
             registered=values.decode_registered_names(request),
         )
-        before_bytes = database_size_bytes(session) if (intent := self.write_intent).quota_bytes else 0
+        intent = self.write_intent
+        before_bytes = intent.begin_request(session)
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
         try:
             for statement in request.statements:
-                intent.before_statement(session, statements, statement.sql, begins_request=not response.results)
+                intent.before_statement(session, statements, statement.sql)
                 try:
                     result, encoded = encoder.run(statements, statement)
                 except StatementError as error:
@@ -292,22 +295,22 @@ class SqlMachine:
         finally:  # a failed request also shares its transaction with other requests
             statements.reset_transaction_pragmas()
         if writes and before_bytes:
-            feed_bytes = statements.change_log_growth_bytes
-            enforce_quota(session, intent.quota_bytes, before_bytes, feed_bytes, intent)
+            enforce_quota(session, intent, before_bytes, statements.change_log_growth_bytes)
         return SqlOutcome(response, writes, tables)
 
-    def capture_savepoint_state(self) -> tuple[bool, TableSet]:
-        """Return a snapshot of which tables the current batch of requests has written.
+    def capture_savepoint_state(self) -> _SavepointState:
+        """Return a snapshot of the tables and the idempotency records that the current batch has written.
 
         ``restore_savepoint_state`` returns to this snapshot if the next request is rolled back.
         """
-        return self._written
+        return self._written, len(self._records.history)
 
-    def restore_savepoint_state(self, mark: tuple[bool, TableSet]) -> None:
+    def restore_savepoint_state(self, mark: _SavepointState) -> None:
         """Restore a snapshot from ``capture_savepoint_state``, to forget the writes of a request that was
         rolled back.
         """
-        self._written = mark
+        self._written, record_count = mark
+        self._records.roll_back_to(record_count)
 
     def entry_metadata(self) -> bytes:
         """Return the metadata to store in each log entry besides the changed pages: the leader's
@@ -420,11 +423,7 @@ def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T
 
 
 def enforce_quota(
-    session: SqlConnection,
-    quota_bytes: int,
-    before_bytes: int,
-    feed_growth_bytes: int = 0,
-    intent: SqlWriteIntent | None = None,
+    session: SqlConnection, intent: SqlWriteIntent, before_bytes: int, feed_growth_bytes: int = 0
 ) -> None:
     """Raise StatementError if a transaction has grown the database beyond its size quota.
 
@@ -436,18 +435,19 @@ def enforce_quota(
     any excess is allowed, so that a full database can be emptied. Other growth that deletions cause
     is bounded by ``intent``.
     """
-    if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
+    quota_bytes = intent.quota_bytes
+    if not quota_bytes or (after_bytes := intent.database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
     excess_bytes = after_bytes - idempotency.idempotency_table_bytes(session) - quota_bytes
     if excess_bytes <= 0:
         return
     # The command line of 0.2.0 matches "the database may have" to add its advice.
     limit = f"quota exceeded: the database may have at most {quota_bytes} bytes"
-    if intent is not None and quota_bytes + excess_bytes <= intent.deletion_limit_bytes:
+    if quota_bytes + excess_bytes <= intent.deletion_limit_bytes:
         return
     if after_bytes > before_bytes + feed_growth_bytes:
         raise whole_request_error(SQLITE_FULL, limit)
-    if excess_bytes > FEED_ALLOWANCE_BYTES and not (intent is not None and intent.only_deletes):
+    if excess_bytes > FEED_ALLOWANCE_BYTES and not intent.only_deletes:
         raise whole_request_error(
             SQLITE_FULL, f"{limit}, and its change log is too large: set a smaller size with PRAGMA change_log"
         )

@@ -529,8 +529,7 @@ class LeaderTransactions:
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)
             if transaction.has_written:
-                sizes = (machine.write_intent.quota_bytes, database.size_bytes, statements.change_log_growth_bytes)
-                enforce_quota(session, *sizes, machine.write_intent)
+                enforce_quota(session, machine.write_intent, database.size_bytes, statements.change_log_growth_bytes)
             if transaction.tables is None:
                 machine.stamp_sqlite_version_after_ddl(session)
             with writing_server_tables(session):

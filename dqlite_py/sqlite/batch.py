@@ -103,6 +103,7 @@ class BatchRunner:
         *,
         validates_before_writing: bool,
         too_large: type[RequestRefused] = RequestTooLarge,
+        before_commit: WriteJob | None = None,
     ) -> list[Any]:
         """Run ``jobs`` in order in one transaction and commit. Return each job's result or error.
 
@@ -123,6 +124,8 @@ class BatchRunner:
         ``validates_before_writing`` promises that the jobs change only rows, only through this
         connection, and raise before their first change. They then run without savepoints. If one
         breaks the promise, all are rerun with savepoints.
+
+        ``before_commit`` runs after the jobs, unless all have failed. Its errors count as errors of COMMIT.
         """
         refused: dict[int, DqliteError] = {}
         start = mark()
@@ -131,7 +134,11 @@ class BatchRunner:
             self._set_limits(frames, max_frames)
             done = False
             try:
-                results = attempt(jobs, refused, start, mark, restore)
+                results, has_effect = attempt(jobs, refused, start, mark, restore)
+                if has_effect and before_commit is not None:
+                    before_commit(self._writers.current)
+                # Rolling back a savepoint leaves its pages dirty but unchanged, so do not commit only those.
+                self._writers.current.execute("COMMIT" if has_effect else "ROLLBACK")
                 done = True
             except _TransactionEnded as ended:
                 refused[ended.culprit] = ended.refusal
@@ -252,8 +259,8 @@ class BatchRunner:
         before: Any,
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
-    ) -> list[Any]:
-        """Run a batch of write jobs in one transaction, each in a savepoint; return their results.
+    ) -> tuple[list[Any], bool]:
+        """Begin a transaction and run each job in a savepoint. Return their results, and whether any has succeeded.
 
         ``mark`` saves the caller's in-memory state, and ``restore`` reverts it when a job fails.
         ``before`` is the state that was saved at the start.
@@ -277,10 +284,7 @@ class BatchRunner:
                 has_effect = True
             execute("RELEASE request")
             results.append(result)
-        # Rolling back a savepoint leaves its pages dirty but unchanged, so do not commit only
-        # those.
-        execute("COMMIT" if has_effect else "ROLLBACK")
-        return results
+        return results, has_effect
 
     def _attempt_without_savepoints(
         self,
@@ -289,8 +293,8 @@ class BatchRunner:
         before: Any,
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
-    ) -> list[Any]:
-        """Run a batch of write jobs in one transaction, without a savepoint for each job.
+    ) -> tuple[list[Any], bool]:
+        """Like ``_attempt_with_savepoints``, but without a savepoint for each job.
 
         Raises _SavepointsNeeded if a job fails in a way that would require rolling it back alone.
         """
@@ -323,8 +327,7 @@ class BatchRunner:
                 raise apsw.FullError("transaction exceeds the entry limit")
         if not connection.in_transaction or connection.status(_DEFERRED_KEYS)[0]:
             raise _SavepointsNeeded
-        connection.execute("COMMIT" if has_effect else "ROLLBACK")
-        return results
+        return results, has_effect
 
     def _run_job(self, number: int, job: WriteJob) -> Any:
         """Return the job's result, or the DqliteError with which it failed."""

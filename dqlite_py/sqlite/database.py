@@ -559,6 +559,7 @@ class Database:
         max_frames_bytes: int = UNLIMITED_BYTES,
         validates_before_writing: bool = False,
         too_large: type[RequestRefused] = RequestTooLarge,
+        before_commit: WriteJob | None = None,
     ) -> BatchOutcome:
         """Run the write functions ``jobs`` in one transaction; return results and changed pages.
 
@@ -582,6 +583,7 @@ class Database:
                     max_frames,
                     validates_before_writing=validates_before_writing,
                     too_large=too_large,
+                    before_commit=before_commit,
                 )
             )
             done = True

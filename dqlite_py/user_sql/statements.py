@@ -606,6 +606,11 @@ class StatementRunner:
         return not self.failed_halfway and self._connection.in_transaction
 
     @property
+    def logs_changes(self) -> bool:
+        """Whether the request's changes are recorded in the change log."""
+        return self._log is not None
+
+    @property
     def change_log_growth_bytes(self) -> int:
         """How much the change log has enlarged the database. Valid after ``end``."""
         return 0 if self._log is None else self._log.grown_bytes

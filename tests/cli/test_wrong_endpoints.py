@@ -22,6 +22,7 @@ from dqlite_py.cli.shell.state import ScriptAborted
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.session import exceptions
+from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.machine import enforce_quota
 from dqlite_py.sql.values import encode_error
 from dqlite_py.sqlite.statement_errors import StatementError
@@ -131,7 +132,7 @@ def test_a_quota_error_advises_how_to_raise_the_quota() -> None:
     with closing(apsw.Connection(":memory:")) as full:
         full.execute("CREATE TABLE t AS SELECT zeroblob(9000)")
         with pytest.raises(StatementError) as refused:
-            enforce_quota(cast(SqlConnection, full), 5_000, 0)
+            enforce_quota(cast(SqlConnection, full), SqlWriteIntent(5_000), 0)
     [target] = parse_endpoints("127.0.0.1:1")
     error = exceptions.from_statement_error(encode_error(refused.value))
     assert "`.quota NAME BYTES`" in explain_driver_error(error, target).message

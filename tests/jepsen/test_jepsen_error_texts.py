@@ -13,6 +13,7 @@ from dqlite_py.api.sql_http import error_messages
 from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.sql import feed
+from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.machine import enforce_quota
 from dqlite_py.sqlite.statement_errors import StatementError
 from jepsen.model.database import EXISTS, MISSING
@@ -44,7 +45,7 @@ def test_an_exceeded_quota_is_recognised() -> None:
     with closing(apsw.Connection(":memory:")) as connection:
         connection.execute("CREATE TABLE t(a)")
         with pytest.raises(StatementError) as refused:
-            enforce_quota(connection, quota_bytes=1, before_bytes=0)
+            enforce_quota(connection, SqlWriteIntent(quota_bytes=1), before_bytes=0)
     assert databases.QUOTA_TEXT in refused.value.message
 
 

@@ -62,7 +62,7 @@ class PipelineHarness:
         hosted.machine = SimpleNamespace(
             capture_savepoint_state=None, restore_savepoint_state=None, open=lambda _, newest: None,
             validates_before_writing=True, has_derived_state=True, on_results=None,
-            write_intent=None, can_run_inline=lambda command: True,
+            write_intent=None, before_commit=None, can_run_inline=lambda command: True,
             execute=lambda session, command: command,
         )  # fmt: skip
         around: Any = SimpleNamespace(

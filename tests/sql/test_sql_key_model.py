@@ -17,9 +17,11 @@ import apsw
 import pytest
 
 from dqlite_py.errors import DqliteError, OutcomeUnknown
+from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency, idempotency_table
 from dqlite_py.sql.idempotency_table import IdempotencyTable
 from harness.released import SECOND, source
+from tests.kit.simulation.sql_cluster import statement
 
 KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
 USERS = ("alice", "bob", "carol")
@@ -71,6 +73,7 @@ class ModelLeader:
         self.is_older = False
         self.newest = 1
         self.has_written = False
+        self.batch = idempotency.RecordBatch()
         self.executed: set[str] = set()
         self.highest: dict[str, int] = {}  # the highest number that each client has executed
 
@@ -80,6 +83,7 @@ class ModelLeader:
         return bool(self.session.execute("SELECT 1 FROM sqlite_schema WHERE type = 'trigger'").get)
 
     def end_entry(self, entries: int = 1) -> None:
+        self.batch.write(self.session, self.newest)
         if self.has_written:
             self.newest, self.has_written = self.newest + entries, False
 
@@ -91,6 +95,7 @@ class ModelLeader:
         if request.is_commit:
             self.end_entry()  # a commit has an entry of its own
         self.session.execute("SAVEPOINT request")
+        mark = len(self.batch.history)
         try:
             outcome = self._run(request)
         except (OutcomeUnknown, apsw.ConstraintError):
@@ -99,6 +104,7 @@ class ModelLeader:
             outcome = "unknown"
         if outcome == "unknown" or is_undone:
             self.session.execute("ROLLBACK TO request")
+            self.batch.roll_back_to(mark)
         elif outcome == "executed":
             assert request.key not in self.executed, "it ran twice"
             highest = self.highest.get(request.client, 0)
@@ -113,10 +119,11 @@ class ModelLeader:
 
     def _run(self, request: KeyedRequest) -> str:
         session, key, fingerprint = self.session, request.key, request.fingerprint
+        batch = None if request.is_commit else self.batch
         if self.is_older:
             known = self.released["find"](session, key, self.newest, fingerprint)
         else:
-            known = idempotency.find_record(session, key, fingerprint, request.user)
+            known = idempotency.find_record(session, key, fingerprint, request.user, batch)
         if known is not None:
             assert key in self.executed
             assert known[1] == request.response
@@ -127,7 +134,7 @@ class ModelLeader:
         if self.is_older:
             self.released["store"](session, *record)
         else:
-            idempotency.store_record(session, *record, request.user, run_cleanup=not self.has_written)
+            idempotency.store_record(session, *record, request.user, batch=batch)
         return "executed"
 
 
@@ -272,3 +279,25 @@ def test_a_request_that_an_older_leader_ran_late_does_not_hide_an_expired_one(se
         leader.end_entry(KEPT_ENTRIES + 1 if request.number == 1 else 1)
     leader.is_older = False
     assert leader.deliver(sequenced(1, 2)) == "unknown"
+
+
+def test_a_batch_loads_and_saves_the_state_once(session: Any, released: Any) -> None:
+    leader, executed = ModelLeader(session, released), []
+    leader.deliver(leader.plain("first"))
+    leader.end_entry()
+    session.exec_trace = lambda _cursor, sql, _bindings: executed.append(sql) or True
+    requests = [leader.plain(str(number)) for number in range(20)]
+    assert [leader.deliver(request) for request in requests * 2] == ["executed"] * 20 + ["repeated"] * 20
+    leader.end_entry()
+    assert sum("'state'" in sql for sql in executed) == 2
+    assert {leader.deliver(request) for request in requests} == {"repeated"}
+
+
+@pytest.mark.parametrize("text_bytes", [0, 100, 200, 20_000, 3_000_000])
+def test_the_fingerprint_of_statements_is_that_of_the_releases(text_bytes: int) -> None:
+    named = pb.Parameters(named={name: pb.Value(real=-0.0) for name in "zyxabc"})
+    with_unknown_field = pb.Statement.FromString(b"\x78\x01\x0a\x01a")
+    statements = [statement("a", ["x" * text_bytes, None]), pb.Statement(), pb.Statement(parameters=[named])]
+    for listed in ([], statements, [with_unknown_field]):
+        encoded = pb.ExecuteRequest(statements=listed).SerializeToString(deterministic=True)
+        assert idempotency.statements_fingerprint(listed) == idempotency.fingerprint(encoded)

@@ -357,6 +357,7 @@ class WritePipeline:
             restore=machine.restore_savepoint_state,
             max_frames_bytes=max_frames_bytes,
             too_large=too_large,
+            before_commit=machine.before_commit,
             validates_before_writing=machine.validates_before_writing and bool(batch_requests),
         )
         self._execute(batch_requests, batch, inline=inline)

@@ -57,11 +57,14 @@ class FakeDatabase:
     def execute(self, request: sql_pb2.ExecuteRequest) -> sql_pb2.ExecuteResponse:
         """Run a request atomically. Raises StatementError, InvalidKey or KeyForgotten."""
         self.begin()
+        mark = self._machine.capture_savepoint_state()
         try:
             outcome = self._machine.execute(self._session, SqlCommand(request))
+            self._machine.before_commit(self._session)
             self.commit()
         finally:
             self.rollback()
+            self._machine.restore_savepoint_state(mark)
         self._machine.on_results([outcome], self.entry, own=True)
         return outcome.response
 

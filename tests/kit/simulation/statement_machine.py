@@ -12,7 +12,7 @@ class StatementMachine:
 
     validates_before_writing = False
     has_derived_state = False
-    on_results = write_intent = None
+    before_commit = on_results = write_intent = None
 
     def can_run_inline(self, command: str) -> bool:
         return len(command) < 100
