@@ -58,14 +58,18 @@ class _SqlHandlers:
         self._admission = service.admission
         self._as_caller = as_caller
 
-    async def execute(self, request: pb.ExecuteRequest, call: CallContext) -> pb.ExecuteResponse:
+    def execute(self, request: pb.ExecuteRequest, call: CallContext) -> Awaitable[pb.ExecuteResponse]:
         unsent: UnsentResults | None = call.unsent_results
-        if unsent is None:
-            response = await self._service.execute(request, call.caller)
-        else:
-            run = partial(self._service.execute, request, call.caller)
-            response = await unsent.write(self._admission, tenant_of(call.caller, request.database), request, run)
-        if call.caller is not None and self._is_write_only(call.caller, request.database):
+        run = partial(self._service.execute, request, call.caller)
+        if unsent is not None:
+            run = partial(unsent.write, self._admission, tenant_of(call.caller, request.database), request, run)
+        return run() if call.caller is None else self._redact_if_write_only(run, request, call.caller)
+
+    async def _redact_if_write_only(
+        self, run: Callable[[], Awaitable[pb.ExecuteResponse]], request: pb.ExecuteRequest, caller: Caller
+    ) -> pb.ExecuteResponse:
+        response = await run()
+        if self._is_write_only(caller, request.database):
             failed = [response.error] if response.HasField("error") else []
             redact_error_messages([*failed, *response.refused], request.statements)
             # An idempotency key may replay the rows saved for a reader.

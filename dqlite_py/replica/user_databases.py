@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -31,6 +31,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.loop.deadlines import require_time_left
+from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -315,7 +316,7 @@ class UserDatabases:
         return bytes(msgpack.packb(index))
 
     # --- writing and reading ----------------------------------------------------------------
-    def submit(self, name: str, command: Any, size_bytes: int, busy_timeout_s: float = math.inf) -> Awaitable[Any]:
+    def submit(self, name: str, command: Any, size_bytes: int, busy_timeout_s: float = math.inf) -> Promise[Any]:
         """On the leader, queue a write. The awaitable yields its result once that is committed.
 
         Raises NotLeader, DatabaseNotFound or TooManyRequests. The awaitable can also raise

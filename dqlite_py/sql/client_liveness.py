@@ -108,13 +108,13 @@ class PollWhileWaiting:
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def __enter__(self) -> None:
+    def add_waiter(self) -> None:
         """Register a waiter, and start the timer if it is not running."""
         self.waiters += 1
         if self._timer is None and self._task is None:
             self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._start_polling)
 
-    def __exit__(self, *_: object) -> None:
+    def remove_waiter(self, *_: object) -> None:
         """Unregister a waiter.
 
         If it was the last one, stop polling, and raise any exception that ``poll`` has raised.
@@ -124,6 +124,9 @@ class PollWhileWaiting:
             task, self._task = self._task, None
             if not task.cancel():
                 task.result()
+
+    __enter__ = add_waiter
+    __exit__ = remove_waiter
 
     def _start_polling(self) -> None:
         self._timer = None

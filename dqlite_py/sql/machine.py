@@ -9,7 +9,6 @@ import asyncio
 import logging
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -19,7 +18,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.sql import idempotency, values
-from dqlite_py.sql.admission import ResultMemory
+from dqlite_py.sql.admission import SMALL_RESULT_BYTES, ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
 from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
@@ -52,7 +51,6 @@ MAX_RESULT_BYTES: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by d
 # How far a change feed may take a database past its quota. A feed of the default size fits.
 FEED_ALLOWANCE_BYTES: Final = 2 * change_log.DEFAULT_RETENTION_BYTES
 
-_NO_CLAIM: Final = nullcontext()
 _ENTRY_METADATA: Final = SQLITE_VERSION.encode()
 TRANSACTION_TOO_LARGE_MESSAGE: Final = (
     f"the transaction changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of "
@@ -182,8 +180,11 @@ class SqlMachine:
         first.
         """
         try:
-            with command.writer_claim or _NO_CLAIM:
+            if command.writer_claim is None:
                 outcome = self._execute_once(session, command)
+            else:
+                with command.writer_claim:
+                    outcome = self._execute_once(session, command)
         except StatementError as error:
             traceback.clear_frames(error.__traceback__)  # the batch retains the error, but must not retain its rows
             raise command.cpu_deadline.reword_error_if_cancelled(error) from error
@@ -191,7 +192,12 @@ class SqlMachine:
             raise whole_request_error(SQLITE_BUSY_SNAPSHOT, _NEEDS_TRANSACTION_MESSAGE) from None
         except BUG_EXCEPTIONS as error:
             raise log_bug_as_internal_error(error) from error
-        if command.memory is not None and not command.memory.try_cover(values.memory_bytes(outcome.response)):
+        is_large = outcome.response.ByteSize() * values.MAX_MEMORY_FACTOR > SMALL_RESULT_BYTES
+        if (
+            is_large
+            and command.memory is not None
+            and not command.memory.try_cover(values.memory_bytes(outcome.response))
+        ):
             del outcome  # the traceback would retain it
             raise TooManyRequests
         return outcome
@@ -268,6 +274,7 @@ class SqlMachine:
         before_bytes = intent.begin_request(session)
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
+        results = response.results
         try:
             for statement in request.statements:
                 intent.before_statement(session, statements, statement.sql)
@@ -279,19 +286,19 @@ class SqlMachine:
                         raise
                     encoder.count(statements, len(error.message))
                     response.refused.append(values.encode_error(error))
-                    response.results.add()
+                    results.add()
                     kept = statements.tables_written_despite(error)
                     writes, tables = writes or kept != NO_TABLES, union_tables(tables, kept)
                     continue
                 intent.after_statement(writes=result.may_have_written)
-                response.results.append(encoded)
+                results.append(encoded)
                 writes |= result.may_have_written
                 tables = union_tables(tables, result.written_tables)
             if tables is None:
                 self.stamp_sqlite_version_after_ddl(session)
-            written = _end_request(statements, response.results)
-            if written and response.results:
-                response.results[-1].total_changes += written
+            written = _end_request(statements, results)
+            if written and results:
+                results[-1].total_changes += written
         finally:  # a failed request also shares its transaction with other requests
             statements.reset_transaction_pragmas()
         if writes and before_bytes:

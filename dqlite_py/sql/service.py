@@ -21,14 +21,13 @@ from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy, SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.sql import idempotency, unary_query, values
+from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
     CONNECTION_STATE_SUFFIX,
     ReadFreshness,
     encode_write_reply,
     may_read,
-    monitor_write_permission,
     require_query_permission,
     require_read_permission,
     require_write_permission,
@@ -37,24 +36,22 @@ from dqlite_py.sql.access import (
 )
 from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client, tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness
-from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
-from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
-from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, whole_request_error
+from dqlite_py.sql.leader_writes import LeaderWrites, refusal_response
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.machine import SqlCommand, whole_request_error
 from dqlite_py.sql.read_transactions import ReadTransaction
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.temporary_tables import TemporaryTables
 from dqlite_py.sql.transaction_proxy import TransactionProxy
 from dqlite_py.sql.transactions import LeaderTransactions
-from dqlite_py.sql.vacuum import SubmitCommand, is_vacuum, vacuum_in_steps
 from dqlite_py.sql.versions import version_at
-from dqlite_py.sql.writer_shares import Postponed, WriterFairness
+from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
-from dqlite_py.sqlite.statement_errors import SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
-from dqlite_py.user_sql import change_log
+from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE, StatementError
 from dqlite_py.user_sql.index_rewrite import rewrite_indexed_expressions
 from dqlite_py.user_sql.virtual_tables import VirtualTableSource, connect_virtual_tables
 
@@ -63,6 +60,8 @@ INTERRUPT_CALL: Final = "sql.interrupt"
 READ_CALL: Final = "sql.read"
 _MAX_FORWARDED_RESULT_BYTES: Final = 16 << 20  # for a query that another member has forwarded
 _SNAPSHOT_ID_BYTES: Final = 16
+# After these errors a write had no effect, and ``call_leader`` confirms which member leads.
+_UNCONFIRMED_REFUSALS: Final = (errors.NotLeader, errors.DatabaseNotFound, PermissionDenied)
 _INTERRUPT_S: Final = 1.0
 _CATCH_UP_S: Final = 2.0  # before a query with weak consistency reports that its database does not exist
 
@@ -99,9 +98,6 @@ class SqlService:
         self._liveness = ClientLiveness(replica, new_id)
         self._timeout_s = request_timeout_s
         self._limits = limits or SqlTimeLimits()
-        # The leader's writes in flight, by database and idempotency key. A retry is queued behind
-        # the original request.
-        self._running: dict[tuple[str, str], dict[CpuDeadline, None]] = {}
         self._pause, self._new_id = pause, new_id
         self._read_transactions = WeakValueDictionary[bytes, ReadTransaction]()  # by ID
         self.admission = SqlAdmission()
@@ -121,7 +117,10 @@ class SqlService:
             new_id=new_id,
             request_timeout_s=request_timeout_s,
         )
-        replica.databases.interrupt_writes = self._interrupt_all
+        self._writes = LeaderWrites(
+            replica, auth_cache, self.admission, self._shares, self._transactions.liveness_poller, self._limits, now_s
+        )
+        replica.databases.interrupt_writes = self._writes.interrupt_all
         replica.register_call(EXECUTE_CALL, self._serve_execute)
         replica.register_call(EXECUTE_CALL + CONNECTION_STATE_SUFFIX, self._serve_execute)
         replica.register_call(INTERRUPT_CALL, self._serve_interrupt)
@@ -133,27 +132,29 @@ class SqlService:
         return self._auth_cache
 
     # --- writing ----------------------------------------------------------------------------
-    async def execute(self, request: pb.ExecuteRequest, caller: Caller | None) -> pb.ExecuteResponse:
-        """Run statements in one transaction on the leader, and return after the commit.
+    def execute(self, request: pb.ExecuteRequest, caller: Caller | None) -> Awaitable[pb.ExecuteResponse]:
+        """Run statements in one transaction on the leader. The response is ready after the commit.
 
-        A statement's error is part of the response. Raises DatabaseNotFound, InvalidKey, an
+        A statement's error is part of the response. Awaiting it raises DatabaseNotFound, InvalidKey, an
         AuthRefusal, TooManyRequests or OutcomeUnknown. After OutcomeUnknown, only a request with an
         idempotency key may be retried.
         """
-        mark_connection_as_sql_client(caller, request.database)
-        size_bytes = request.ByteSize()
-        with self.admission.admit(caller, request.database, size_bytes):
-            return await self._execute(request, caller, size_bytes)
+        database, state = request.database, self._auth_cache.fresh_state
+        mark_connection_as_sql_client(caller, database)
+        if state is None or database == KEYSPACE_DATABASE or not self._replica.is_leader:
+            return self._forward_write(request, caller)
+        response = self._writes.submit(request, caller, state)
+        response.retry_on(_UNCONFIRMED_REFUSALS, partial(self._forward_write, request, caller))
+        return response
 
-    async def _execute(self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int) -> pb.ExecuteResponse:
+    async def _forward_write(self, request: pb.ExecuteRequest, caller: Caller | None) -> pb.ExecuteResponse:
+        with self.admission.admit(caller, request.database, request.ByteSize()):
+            return await self._forward_admitted(request, caller)
+
+    async def _forward_admitted(self, request: pb.ExecuteRequest, caller: Caller | None) -> pb.ExecuteResponse:
         try:
             if request.database == KEYSPACE_DATABASE:
                 return await self._change_keyspace(request.statements, caller)
-            if self._replica.is_leader:
-                try:
-                    return await self._execute_as_leader(request, caller, size_bytes)
-                except (errors.NotLeader, errors.DatabaseNotFound, PermissionDenied):
-                    pass  # no effect so far; ``call_leader`` confirms which member leads
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.write_cpu_s
             reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
@@ -161,11 +162,8 @@ class SqlService:
             with suppress(errors.DqliteError):  # the statement's own time limit still applies
                 await self.interrupt(request.database, request.idempotency_key, caller)
             raise
-        except StatementError as error:
-            return pb.ExecuteResponse(error=values.encode_error(error))
-        except errors.RequestTooLarge:
-            refused = whole_request_error(SQLITE_TOOBIG, TRANSACTION_TOO_LARGE_MESSAGE)
-            return pb.ExecuteResponse(error=values.encode_error(refused))
+        except (StatementError, errors.RequestTooLarge) as error:
+            return refusal_response(error)
         response = pb.ExecuteResponse.FromString(reply[APPLIED_INDEX_BYTES:])
         if not response.HasField("error"):
             await wait_for_own_write(self._replica, int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big"), self._timeout_s)
@@ -179,90 +177,9 @@ class SqlService:
 
     async def _serve_execute(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)
-        request = pb.ExecuteRequest.FromString(data)
-        caller = unpack_caller(caller)
-        with self.admission.admit(caller, request.database, len(data)):
-            try:
-                response = await self._execute_as_leader(request, caller, len(data))
-            except StatementError as error:  # as an exception, it would lose its reason
-                response = pb.ExecuteResponse(error=values.encode_error(error))
+        state = await self._auth_cache.committed_state()
+        response = await self._writes.submit(pb.ExecuteRequest.FromString(data), unpack_caller(caller), state)
         return encode_write_reply(self._replica, response)
-
-    async def _execute_as_leader(
-        self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
-    ) -> pb.ExecuteResponse:
-        """Run a write request on this member, which is the leader."""
-        database, sees_rows, user = request.database, True, ""
-        if not self._auth_cache.is_auth_disabled:
-            state = await self._auth_cache.committed_state()
-            require_write_permission(state, caller, database)
-            sees_rows, user = (may_read(state, caller, database), idempotency.owner_name_for_records(state, caller))
-        widen_reads_in_mixed_cluster(request.reads, self._replica)
-        tenant = tenant_of(caller, database)
-        cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.write_cpu_s, tenant=tenant.name)
-        command = SqlCommand(
-            request, cpu_deadline, sees_rows, self._requested_change_log_bytes(request.statements), user=user
-        )
-        command.memory = memory = self.admission.result_memory_counter(tenant)
-        named = database, request.idempotency_key
-        self._running.setdefault(named, {})[cpu_deadline] = None
-        grant = monitor_write_permission(
-            self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True)
-        )
-        enqueue = (
-            partial(self._submit_fairly, tenant) if tenant.user else partial(self._replica.databases.submit, database)
-        )
-        wait_s = busy_timeout_s(request.connection)
-        submit: SubmitCommand = partial(enqueue, size_bytes=size_bytes, busy_timeout_s=wait_s)
-        try:
-            with self._transactions.liveness_poller:
-                try:
-                    outcome = await submit(command)
-                except StatementError as error:
-                    if error.code != SQLITE_FULL or not is_vacuum(request):
-                        raise
-                    outcome = await vacuum_in_steps(submit, command)
-        except StatementError:
-            grant.raise_if_revoked()  # report a revocation instead of the interrupt that it caused
-            raise
-        finally:
-            grant.close()
-            memory.close()
-            cpu_deadline.stopped = True  # the caller may have been cancelled
-            del self._running[named][cpu_deadline]
-            if not self._running[named]:
-                del self._running[named]
-        response: pb.ExecuteResponse = outcome.response
-        return response
-
-    async def _submit_fairly(
-        self, tenant: Tenant, command: SqlCommand, size_bytes: int, busy_timeout_s: float
-    ) -> SqlOutcome:
-        """Submit a write to the database's writer thread, and return the write's outcome.
-
-        For fairness, the thread may reject the write so that another user can go first. The write
-        is then submitted again.
-        """
-        submit = partial(self._replica.databases.submit, tenant.database, command, size_bytes)
-        busy_deadline_s = self._now_s() + busy_timeout_s
-        with self._shares.register_write_request(tenant) as command.writer_claim:
-            while True:
-                with suppress(Postponed):
-                    outcome: SqlOutcome = await submit(busy_deadline_s - self._now_s())
-                    return outcome
-
-    def _requested_change_log_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
-        """Return the size in bytes that a ``PRAGMA change_log = SIZE`` request asks for.
-
-        This is how much history the database retains for change feeds. Return None for any other
-        request.
-        """
-        if len(statements) != 1:
-            return None
-        try:
-            return change_log.parse_retention_pragma(statements[0].sql)
-        except ValueError as error:
-            raise whole_request_error(SQLITE_MISUSE, str(error)) from None
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
         """Ask the leader to interrupt the statement that runs under this idempotency key, if any.
@@ -277,17 +194,9 @@ class SqlService:
     async def _serve_interrupt(self, payload: bytes) -> bytes:
         caller, name, key = msgpack.unpackb(payload)
         require_write_permission(await self._auth_cache.committed_state(), unpack_caller(caller), name)
-        if key and (running := self._running.get((name, key))):
-            next(iter(running)).stopped = True
+        self._writes.interrupt(name, key)
         self._transactions.interrupt(name, key)
         return b""
-
-    def _interrupt_all(self, name: str) -> None:
-        """Interrupt every write request of a database that is being dropped."""
-        for (database, _), running in self._running.items():
-            if database == name:
-                for cpu_deadline in running:
-                    cpu_deadline.stopped = True
 
     def create_transaction_proxy(self) -> TransactionProxy:
         """Return a proxy for a client's new interactive transaction."""

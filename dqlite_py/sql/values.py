@@ -23,6 +23,7 @@ PACKED_CHUNK_BYTES: Final = 64 << 10
 MAX_COLUMNS_BYTES: Final = 2 << 20  # the names and declared types of one result
 _ITEM_BYTES: Final = 8  # counted for each row and each column, in addition to its contents
 _VALUE_MEMORY_BYTES: Final = 40  # of a ``pb.Value``, even an empty one
+MAX_MEMORY_FACTOR: Final = 1 + _VALUE_MEMORY_BYTES // 2  # of ``memory_bytes`` to the encoding, 2 bytes a value at least
 _ARRAY_HEADER: Final = struct.Struct(">BI")
 _SHORT_ARRAY, _ARRAY_32 = 0x90, 0xDD  # MessagePack's tags for up to 15 items, and for any number
 

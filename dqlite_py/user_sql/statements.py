@@ -339,7 +339,8 @@ class StatementRunner:
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
                 self._authorizer_calls = authorizer.call_count
-            self._take_rows(rows, consume, result, is_bulk=len(runs) > 1)
+            if result.columns or not counts:  # otherwise the statement has already ended
+                self._take_rows(rows, consume, result, is_bulk=len(runs) > 1)
             if self._execution is not None and self._execution.stop_reason is not None:
                 raise apsw.InterruptError("interrupted")  # SQLite can finish a statement without noticing
             if authorizer.client_functions is not None:
@@ -670,7 +671,7 @@ class StatementRunner:
             if self._authorizer.client_functions is not None:
                 self._authorizer.client_functions.lower_limits()
             # Other statements may change the schema; no other client can.
-            if analyze(sql).first_word not in _COUNTED:
+            if not self._plan.counts_changes:
                 self._is_schema_fresh = False
             if cursor.description:
                 qualified = self._authorizer.state.qualify_columns

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.settings import H2Limits
+from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.promise import Promise
 from tests.http.grpc_harness import WIDE_WINDOWS, H2Peer, PortHarness, serving
 from tests.kit.clients import raw_h2 as h2
@@ -63,6 +64,22 @@ def test_a_repeated_call_takes_the_fast_path() -> None:
     codes = [code for _, code in site.handled]
     fails = [Code.INTERNAL] * 4
     assert codes == [*[Code.OK] * 4, Code.INVALID_ARGUMENT, Code.OK, *fails, Code.OK]
+
+
+def test_a_call_that_waits_for_its_tenants_share_still_takes_the_fast_path() -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect()
+        assert await call_unary(peer, b"first") == (Code.OK, [b"first"])
+        protocol = peer.transport.protocol
+        assert isinstance(protocol, H2Protocol)
+        protocol.client.set_tenant("ann")
+        for request in (b"second", b"busy", b"third"):
+            protocol._tenant_share.charge(1.0)
+            assert await call_unary(peer, request) == (Code.OK, [request])
+        assert (echo.at_once, echo.handled) == ([b"second", b"busy", b"third"], [b"first", b"busy"])
+
+    echo = Echo()
+    serving(scene, echo.method)
 
 
 def test_an_awaitable_result_gets_a_stream_that_the_client_may_reset() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -337,3 +338,52 @@ def test_work_for_tenants_leaves_the_default_executor_free() -> None:
         assert await dump
 
     asyncio.run(scene())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_requests_of_a_batch_fail_alone_run_once_and_release_everything(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x FROM r) SELECT count(*) FROM r"
+    failing = ("SELECT json('{')", "INSERT OR ROLLBACK INTO once VALUES (NULL)", endless)
+    endings = rng.choices(("SELECT 1", "SELECT zeroblob(40000)", *failing), (20, 5, 3, 2, 1), k=60)
+
+    def send(member: SqlReplica, number: int) -> Any:
+        request = pb.ExecuteRequest(
+            database=NAME,
+            statements=[statement("INSERT INTO once VALUES (?)", [number]), statement(endings[number])],
+            idempotency_key=f"2:seq:{number:032x}:{1:016x}" if number % 3 else f"2:{number}",
+            timeout_ms=int(endings[number] == endless),
+        )
+        return asyncio.ensure_future(member.sql.execute(request, (ANN, BOB)[number % 2]))
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = old = sql_leader(cluster)
+        await execute(leader, "CREATE TABLE once(a NOT NULL)")
+        enable_users(leader)
+        numbers = rng.choices(range(len(endings)), k=100)
+        sent = [send(leader, number) for number in numbers]
+        for cancelled in rng.sample(sent, 10):
+            await asyncio.sleep(rng.random() / 5000)
+            cancelled.cancel()
+        if seed % 2:
+            others = others_than(cluster, old)
+            isolate(cluster, old)
+            await cluster.wait_for(lambda: any(one.replica.is_leader for one in others), "another member leads")
+            cluster.network.heal()
+            await cluster.wait_for(lambda: not old.replica.is_leader, "the old leader follows")
+            leader = sql_leader(cluster)
+        first = await asyncio.gather(*sent, return_exceptions=True)
+        retried = await asyncio.gather(*(send(leader, number) for number in range(len(endings))))
+        assert [one.HasField("error") for one in retried] == [ending in failing for ending in endings]
+        for number, response in zip(numbers, first, strict=True):
+            if isinstance(response, pb.ExecuteResponse) and not response.HasField("error"):
+                assert response.results == retried[number].results
+        (stored,) = (await write(leader, "SELECT a FROM once ORDER BY a", ANN)).results
+        expected = [number for number, ending in enumerate(endings) if ending not in failing]
+        assert [row.values[0].integer for row in stored.rows] == expected
+        for member in (old, leader):
+            assert_nothing_is_held(member)
+            writes = member.sql._writes
+            assert not (writes._groups or writes._running or writes.liveness_poller.waiters or writes.shares._accounts)
+
+    play_sql(tmp_path, scene)
