@@ -364,7 +364,7 @@ def run_sql(arguments: argparse.Namespace) -> int:
 
 def run_sql_peers(arguments: argparse.Namespace) -> int:
     results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, rows of 100 bytes")
-    plan = arguments.rounds, arguments.seconds, arguments.only, arguments.earlier
+    plan = arguments.rounds, arguments.seconds, arguments.only, arguments.protocols, arguments.earlier
     try:
         run_recording_failure("SQL", "loads", results, partial(sql_peers.measure, *plan, results, log_progress))
     finally:
@@ -616,7 +616,10 @@ def add_sql_peers_arguments(subparser: argparse.ArgumentParser, results: Path) -
     subparser.add_argument("--rounds", type=positive_integer, default=5)
     subparser.add_argument("--seconds", type=positive_number, default=1.5, help="duration of each load")
     subparser.add_argument("--only", nargs="+", choices=sql_peers.OPERATIONS, default=sql_peers.OPERATIONS)
-    subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
+    subparser.add_argument("--protocols", nargs="+", choices=sql_peers.PROTOCOLS, default=sql_peers.PROTOCOLS)
+    subparser.add_argument(
+        "--earlier", type=Path, nargs="+", default=[], help="checkouts of earlier versions to measure"
+    )
     subparser.add_argument("--out", type=Path, default=results)
 
 

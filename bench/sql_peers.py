@@ -12,10 +12,11 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +34,8 @@ GRACE_S: Final = 90.0
 WARM_UP_S: Final = 0.2
 OURS, PEER, EARLIER = "dqlite_py", "dqlite", "earlier"
 PROTOCOL_TITLES: Final = {"grpc": "gRPC", "grpc-pipelined": "gRPC, pipelined", "http": "HTTP", "hrana": "Hrana"}
+PROTOCOLS: Final = (*PROTOCOL_TITLES, PEER)
+BULK_ROWS: Final = 1000  # as in the generator
 EARLIER_PROTOCOLS: Final = ("grpc", "http")  # 0.2.0 has neither Hrana nor pipelining
 
 
@@ -51,6 +54,8 @@ _INTERACTIVE: Final = ("grpc", "grpc-pipelined", "dqlite")
 WORKLOADS: Final = (
     Workload("Inserts, 1 client", "insert", 1, _ALL),
     Workload("Inserts, 16 clients", "insert", 16, _ALL),
+    Workload("Inserts, 64 clients", "insert", 64, ("grpc",)),
+    Workload("Inserts with random idempotency keys, 64 clients", "insert", 64, ("grpc",), ("-random-keys",)),
     Workload("Interactive transactions, 1 client", "transaction", 1, _INTERACTIVE),
     Workload("Interactive transactions, 16 clients", "transaction", 16, _INTERACTIVE),
     Workload("Two updates in one request, 16 clients", "batch", 16, ("grpc", "http", "hrana")),
@@ -58,6 +63,8 @@ WORKLOADS: Final = (
     Workload("Local reads, 64 clients", "read", 64, _ALL, ("-local",)),
     Workload("Linearizable reads, 1 client", "read", 1, ("grpc", "http")),
     Workload("Linearizable reads, 64 clients", "read", 64, ("grpc", "http")),
+    Workload("1,000 inserts in one request, 1 client", "many-inserts", 1, ("grpc",)),
+    Workload("One insert of 1,000 rows, 1 client", "long-insert", 1, ("grpc",)),
 )
 OPERATIONS: Final = tuple(dict.fromkeys(workload.operation for workload in WORKLOADS))
 
@@ -152,7 +159,8 @@ def measure(
     rounds: int,
     seconds: float,
     operations: Sequence[str],
-    earlier: Path | None,
+    protocols: Sequence[str],
+    earlier: Sequence[Path],
     results: dict[str, Any],
     log: Callable[[str], None],
 ) -> None:
@@ -164,9 +172,7 @@ def measure(
     samples = results["sql_peers"] = {}
     generator = build_program("sql_load", ["go", "build", "-o", "program", "."], "golang-go")
     with ExitStack() as stack:
-        clusters = [dqlite_cluster(results), dqlite_py_cluster(OURS, Dqlite(), list(PROTOCOL_TITLES))]
-        clusters += [dqlite_py_cluster(EARLIER, EarlierDqlite(earlier), EARLIER_PROTOCOLS)] if earlier else []
-        targets = [stack.enter_context(cluster) for cluster in clusters]
+        targets = [stack.enter_context(cluster) for cluster in _clusters(protocols, earlier, results)]
         for target in targets:
             run_generator(generator, target, target.protocols[0], ["-workload=create", *target.setup_options])
         loads = [
@@ -174,7 +180,7 @@ def measure(
             for workload in WORKLOADS
             for protocol in workload.protocols
             for target in targets
-            if workload.operation in operations and protocol in target.protocols
+            if workload.operation in operations and protocol in protocols and protocol in target.protocols
         ]
         for load in loads:
             measure_load(generator, *load, min(seconds, WARM_UP_S))
@@ -190,8 +196,20 @@ def measure(
         results["others_percent"] = max(0, round(100 * others_s / available_s))
         for target in targets:
             counts = target.acknowledged
-            expected = [f"-inserts={counts['insert']}", f"-transfers={counts['batch'] + counts['transaction']}"]
+            rows = counts["insert"] + BULK_ROWS * (counts["many-inserts"] + counts["long-insert"])
+            expected = [f"-inserts={rows}", f"-transfers={counts['batch'] + counts['transaction']}"]
             run_generator(generator, target, target.protocols[0], ["-workload=verify", *expected])
+
+
+def _clusters(
+    protocols: Sequence[str], earlier: Sequence[Path], results: dict[str, Any]
+) -> Iterator[AbstractContextManager[Target]]:
+    if PEER in protocols:
+        yield dqlite_cluster(results)
+    yield dqlite_py_cluster(OURS, Dqlite(), list(PROTOCOL_TITLES))
+    for number, checkout in enumerate(earlier, 1):
+        name = EARLIER if len(earlier) == 1 else f"{EARLIER} {number} ({checkout.name})"
+        yield dqlite_py_cluster(name, EarlierDqlite(checkout), EARLIER_PROTOCOLS)
 
 
 def _other_processes_cpu_s(targets: Sequence[Target]) -> float:
@@ -199,14 +217,15 @@ def _other_processes_cpu_s(targets: Sequence[Target]) -> float:
 
 
 def _comparison_with_earlier(samples: dict[str, dict[str, list[dict[str, float]]]]) -> list[str]:
-    """Return a table with the ratios of the rates to those of the earlier version, if one was measured."""
+    """Return a table with the ratios of the rates to those of the earlier versions, if any were measured."""
     rows = []
     for workload, servers in samples.items():
-        for title in PROTOCOL_TITLES.values():
-            own, earlier = ([one["per_s"] for one in servers.get(f"{name}, {title}", [])] for name in (OURS, EARLIER))
-            if (ratio := ratio_to_peer(own, earlier)) is not None:
-                rows.append(f"| {workload} | {title} | {ratio:.2f} |")
-    head = ["", "| workload | protocol | operations/s, ratio to the earlier version |", "|---|---|---:|"]
+        for title, earlier in servers.items():
+            own = servers.get(f"{OURS}, {title.partition(', ')[2]}", [])
+            ratios = [new["per_s"] / old["per_s"] for new, old in zip(own, earlier, strict=False)]
+            if title.startswith(EARLIER) and ratios:
+                rows.append(f"| {workload} | {title} | {median(ratios):.2f} | {min(ratios):.2f} to {max(ratios):.2f} |")
+    head = ["", "| workload | compared with | ratio of operations/s | range of the rounds |", "|---|---|---:|---:|"]
     return head + rows if rows else []
 
 

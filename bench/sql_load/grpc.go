@@ -18,6 +18,7 @@ const (
 	framePing, frameGoAway, frameWindowUpdate          = 6, 7, 8
 	flagEndStream, flagAck, flagEndHeaders             = 1, 1, 4
 	windowRefillBytes                                  = 16 << 10
+	maxFrameBytes                                      = 16 << 10
 )
 
 // A message is an encoded protobuf message.
@@ -54,8 +55,11 @@ func (m message) getNumber(field int) (last uint64) {
 }
 
 func encodeStatement(s statement) message {
-	var parameters message
-	for _, parameter := range s.parameters {
+	return message{}.bytes(1, []byte(s.sql)).bytes(2, encodeParameters(s.parameters))
+}
+
+func encodeParameters(values []any) (parameters message) {
+	for _, parameter := range values {
 		switch value := parameter.(type) {
 		case int:
 			parameters = parameters.bytes(1, message{}.number(1, uint64(value)<<1))
@@ -63,7 +67,7 @@ func encodeStatement(s statement) message {
 			parameters = parameters.bytes(1, message{}.bytes(3, []byte(value)))
 		}
 	}
-	return message{}.bytes(1, []byte(s.sql)).bytes(2, parameters)
+	return parameters
 }
 
 var connectionState = message{}.number(40, 5000) // busy_timeout_ms
@@ -71,20 +75,23 @@ var connectionState = message{}.number(40, 5000) // busy_timeout_ms
 type grpcClient struct {
 	connection
 	local, pipelined bool
+	randomKeys       bool
 	output           []byte
 	stream           uint32
 	receivedBytes    uint32 // since the last WINDOW_UPDATE
 	id               [16]byte
-	version, writes  uint64 // for idempotency keys
+	version, writes  uint64 // for sequenced idempotency keys
+	latest           uint64 // the version after the last write, for random keys
 }
 
-func newGrpcClient(socket connection, local bool, pipelined bool) *grpcClient {
-	c := &grpcClient{connection: socket, local: local, pipelined: pipelined}
+func newGrpcClient(socket connection, local bool, pipelined bool, randomKeys bool) *grpcClient {
+	c := &grpcClient{connection: socket, local: local, pipelined: pipelined, randomKeys: randomKeys}
 	c.output = []byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
 	c.queueFrame(frameSettings, 0, 0, nil)
 	_, err := rand.Read(c.id[:])
 	check(err)
 	c.version = c.read(statement{sql: "SELECT 1"}).getNumber(4)
+	c.latest = c.version
 	return c
 }
 
@@ -114,9 +121,14 @@ func (c *grpcClient) startCall(method string) {
 	c.queueFrame(frameHeaders, flagEndHeaders, c.stream, block)
 }
 
+// queueMessage ignores flow control, because every request is smaller than the windows of the server.
 func (c *grpcClient) queueMessage(request message, flags byte) {
 	prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(len(request)))
-	c.queueFrame(frameData, flags, c.stream, append(prefix, request...))
+	data := append(prefix, request...)
+	for ; len(data) > maxFrameBytes; data = data[maxFrameBytes:] {
+		c.queueFrame(frameData, 0, c.stream, data[:maxFrameBytes])
+	}
+	c.queueFrame(frameData, flags, c.stream, data)
 }
 
 // receive sends the queued frames, and returns the next message of the current call.
@@ -149,6 +161,11 @@ func (c *grpcClient) receive() message {
 }
 
 func (c *grpcClient) nextKey() []byte {
+	if c.randomKeys {
+		_, err := rand.Read(c.id[:])
+		check(err)
+		return []byte(fmt.Sprintf("%d:%x", c.latest, c.id))
+	}
 	c.writes++
 	return []byte(fmt.Sprintf("%d:seq:%x:%016x", c.version, c.id, c.writes))
 }
@@ -183,13 +200,26 @@ func requireChanges(response message, results int, changes int) {
 }
 
 func (c *grpcClient) execute(changes int, statements ...statement) {
-	request := message{}.bytes(1, []byte(database)).bytes(3, c.nextKey()).bytes(6, connectionState)
+	var request message
 	for _, s := range statements {
 		request = request.bytes(2, encodeStatement(s))
 	}
+	requireChanges(c.write(request), len(statements), changes)
+}
+
+// executeMany runs one statement with the given number of parameter sets, like the driver's executemany.
+func (c *grpcClient) executeMany(s statement, count int) {
+	sets := bytes.Repeat(message{}.bytes(2, encodeParameters(s.parameters)), count)
+	requireChanges(c.write(message{}.bytes(2, message(sets).bytes(1, []byte(s.sql)))), 1, count)
+}
+
+// write completes an ExecuteRequest that has only its statements, and returns the response.
+func (c *grpcClient) write(request message) message {
 	c.startCall("Execute")
-	c.queueMessage(request, flagEndStream)
-	requireChanges(c.receive(), len(statements), changes)
+	c.queueMessage(request.bytes(1, []byte(database)).bytes(3, c.nextKey()).bytes(6, connectionState), flagEndStream)
+	response := c.receive()
+	c.latest = response.getNumber(3)
+	return response
 }
 
 func (c *grpcClient) transact(read statement, expected string, writes ...statement) {

@@ -23,6 +23,7 @@ import (
 const (
 	database       = "main"
 	rows           = 10000
+	bulkRows       = 1000
 	initialBalance = 1000000
 	timeout        = 60 * time.Second
 )
@@ -91,6 +92,16 @@ var workloads = map[string]func(client, *rand.Rand){
 	"insert": func(c client, _ *rand.Rand) {
 		c.execute(1, statement{"INSERT INTO entry (value) VALUES (?)", []any{text}})
 	},
+	"many-inserts": func(c client, _ *rand.Rand) {
+		c.(*grpcClient).executeMany(statement{"INSERT INTO entry (value) VALUES (?)", []any{text}}, bulkRows)
+	},
+	"long-insert": func(c client, _ *rand.Rand) {
+		values := make([]any, bulkRows)
+		for i := range values {
+			values[i] = text
+		}
+		c.execute(bulkRows, statement{"INSERT INTO entry (value) VALUES (?)" + strings.Repeat(",(?)", bulkRows-1), values})
+	},
 	"read": func(c client, random *rand.Rand) {
 		c.query(statement{"SELECT owner FROM account WHERE id = ?", []any{1 + random.Intn(rows)}}, text)
 	},
@@ -149,12 +160,13 @@ func main() {
 	log.SetFlags(0)
 	protocol := flag.String("protocol", "grpc", "grpc, grpc-pipelined, http, hrana or dqlite")
 	address := flag.String("address", "", "the leader's address")
-	workload := flag.String("workload", "", "insert, read, batch or transaction; or create or verify")
+	workload := flag.String("workload", "", "insert, many-inserts, long-insert, read, batch or transaction; or create or verify")
 	count := flag.Int("clients", 1, "the number of connections")
 	duration := flag.Duration("duration", time.Second, "how long to start new operations")
 	local := flag.Bool("local", false, "read without confirming the leader")
+	randomKeys := flag.Bool("random-keys", false, "for grpc: send idempotency keys without a sequence number")
 	join := flag.String("join", "", "for create: the addresses of dqlite's other nodes, comma-separated")
-	inserts := flag.Int("inserts", 0, "for verify: the number of acknowledged inserts")
+	inserts := flag.Int("inserts", 0, "for verify: the number of rows of acknowledged inserts")
 	transfers := flag.Int("transfers", 0, "for verify: the number of acknowledged batches and transactions")
 	flag.Parse()
 
@@ -162,7 +174,7 @@ func main() {
 	for i := range clients {
 		switch socket := dial(*address, *duration); *protocol {
 		case "grpc", "grpc-pipelined":
-			clients[i] = newGrpcClient(socket, *local, *protocol == "grpc-pipelined")
+			clients[i] = newGrpcClient(socket, *local, *protocol == "grpc-pipelined", *randomKeys)
 		case "http":
 			clients[i] = &rqliteClient{socket, *local}
 		case "hrana":

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from bench.sql_peers import OPERATIONS, WORKLOADS, markdown, measure
+from bench.sql_peers import OPERATIONS, PROTOCOLS, WORKLOADS, markdown, measure
 from tests.kit.requirements import requires, unavailable
 
 
@@ -28,6 +28,9 @@ def test_each_server_is_compared_with_dqlite_where_dqlite_has_the_workload() -> 
     assert "| Inserts | ours | 1,500 | 5.00 | 500 | 0.25 | 2.0 | 7 |" in text
     assert "| Reads | ours | 1,500 | - | 500 | - | 2.0 | 7 |" in text
     assert text.endswith("- the connection was reset\n")
+    faster = [{**ours[0], "per_s": 600.0}, *ours]
+    results["sql_peers"] = {"Inserts": {"dqlite_py, gRPC": faster, "earlier 1 (a), gRPC": peer * 2}}
+    assert "| Inserts | earlier 1 (a), gRPC | 3.50 | 2.00 to 5.00 |" in markdown(results)
 
 
 @pytest.mark.long
@@ -36,6 +39,6 @@ def test_every_workload_runs_over_every_protocol_and_leaves_the_acknowledged_wri
     if not (which("go") and which("gcc") and Path("/usr/include/dqlite.h").exists()):
         requires(unavailable("go:sql_load", "install Go, and the Debian packages gcc and libdqlite-dev"))
     results: dict[str, Any] = {}
-    measure(1, 0.2, OPERATIONS, None, results, print)
+    measure(1, 0.2, OPERATIONS, PROTOCOLS, [], results, print)
     measured = {title: len(servers) for title, servers in results["sql_peers"].items()}
     assert measured == {workload.title: len(workload.protocols) for workload in WORKLOADS}
