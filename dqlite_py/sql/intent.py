@@ -106,7 +106,7 @@ class SqlWriteIntent:
         self._statements = statements
         analysis = analyze(sql)
         frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
-        self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING)
+        self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING or analysis.verb == "SELECT")
         self._request_may_add = self._may_add and analysis.verb != "DELETE"
         if self.quota_bytes and analysis.verb in {"DELETE", "DROP"}:
             self._allow_deletion_growth(session)
