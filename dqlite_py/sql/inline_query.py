@@ -274,7 +274,7 @@ class InlineQueryRunner:
             if waiting[0].request.database != database:
                 break
             queued = waiting.popleft()
-            if queued.promise.done():
+            if queued.promise.error is not None:  # it was cancelled
                 continue
             if queued.auth_state is self._auth_cache.fresh_state and not is_backpressured(queued.client):
                 batch.append(queued)

@@ -35,7 +35,6 @@ from dqlite_py.sqlite.statement_errors import SQLITE_FULL, SQLITE_MISUSE, SQLITE
 from dqlite_py.user_sql import change_log
 
 _CallerKey: TypeAlias = tuple[Caller | None, str, bool]  # with the database, and whether the caller may read it
-_Attempt: TypeAlias = Promise[SqlOutcome] | asyncio.Task[SqlOutcome]
 
 
 @dataclass(eq=False, slots=True)
@@ -59,7 +58,7 @@ class _Write:
     ticket: AdmissionTicket
     group: _CallerWrites
     claim: ExitStack | None = None  # its place among the users who share the writer
-    attempt: _Attempt | None = None
+    attempt: Promise[SqlOutcome] | asyncio.Task[SqlOutcome] | None = None
 
 
 class _Response(Promise[pb.ExecuteResponse]):
@@ -200,9 +199,9 @@ class LeaderWrites:
         attempt.flush_callbacks, error = response.flush_callbacks, attempt.error
         if error is not None and (isinstance(error, Postponed) or _is_vacuum_without_space(write, error)):
             write.attempt = task = asyncio.get_running_loop().create_task(self._resubmit(write, error))
-            task.add_done_callback(partial(self._finish, write, response))
+            task.add_done_callback(partial(self._on_resubmitted, write, response))
         else:
-            self._finish(write, response, attempt)
+            self._finish(write, response, error or attempt.result())
 
     async def _resubmit(self, write: _Write, refusal: BaseException) -> SqlOutcome:
         """Run a request that had to let another user go first, or a VACUUM that needs smaller steps."""
@@ -219,19 +218,23 @@ class LeaderWrites:
         )
         return await vacuum_in_steps(submit, write.command)
 
-    def _finish(self, write: _Write, response: _Response, attempt: _Attempt) -> None:
-        error = asyncio.CancelledError() if attempt.cancelled() else attempt.exception()
+    def _on_resubmitted(self, write: _Write, response: _Response, task: asyncio.Task[SqlOutcome]) -> None:
+        self._finish(
+            write, response, asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+        )
+
+    def _finish(self, write: _Write, response: _Response, outcome: SqlOutcome | BaseException) -> None:
         if response.abandon is None:  # it was cancelled
             return
         response.abandon = None
-        if isinstance(error, StatementError) and write.group.grant.is_revoked:
-            error = PermissionDenied()  # instead of the interrupt that the revocation caused
+        if write.group.grant.is_revoked and isinstance(outcome, StatementError):
+            outcome = PermissionDenied()  # instead of the interrupt that the revocation caused
         try:
             self._release(write)
-            if error is None:
-                response.set_result(attempt.result().response)
+            if isinstance(outcome, SqlOutcome):
+                response.set_result(outcome.response)
             else:
-                _fail(response, error)
+                _fail(response, outcome)
         except Exception as failure:  # such as that of a liveness poll; it must not reach the write pipeline
             response.set_exception(failure)
 

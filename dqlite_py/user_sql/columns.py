@@ -7,8 +7,6 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.sqltext import analyze
-
 # Makes a statement return its result columns without running. It is not valid SQL otherwise.
 DESCRIBE_PREFIX: Final = "EXPLAIN COLUMNS "
 
@@ -49,14 +47,3 @@ def describe_cursor(cursor: apsw.Cursor, *, qualified: bool) -> Any:
 def names_and_types(description: Any) -> list[tuple[str, str]]:
     """Return the name and declared type of each column in a PEP 249 description."""
     return [(one[0], one[1] or "") for one in description]
-
-
-def refresh_schema_if_unchecked(connection: apsw.Connection, sql: str) -> bool:
-    """If ``sql`` is a pragma or EXPLAIN, make SQLite reload a changed schema, and return True.
-
-    These statements do not check the schema's version, so they must not come from the cache either.
-    Inside a read transaction, SQLite has checked the schema when the transaction began.
-    """
-    if is_unchecked := analyze(sql).first_word in {"PRAGMA", "EXPLAIN"}:
-        connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")
-    return is_unchecked

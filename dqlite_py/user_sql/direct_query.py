@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from sys import getsizeof
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +13,7 @@ from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,
     SupervisedStatement,
 )
+from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, analyze
 from dqlite_py.user_sql.authorizer import (
     USER_STATEMENT_FLAG,
     Authorizer,
@@ -19,7 +21,6 @@ from dqlite_py.user_sql.authorizer import (
 )
 from dqlite_py.user_sql.columns import (
     describe_statement,
-    refresh_schema_if_unchecked,
 )
 from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE, ConnectionState
 from dqlite_py.user_sql.error_translation import (
@@ -29,7 +30,7 @@ from dqlite_py.user_sql.error_translation import (
 from dqlite_py.user_sql.inline_limits import MAX_INLINE_COLUMNS, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.user_sql.programs import RegisteredNames
 from dqlite_py.user_sql.statements import Parameters, Row
-from dqlite_py.user_sql.table_access import TableSet
+from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, TableSet
 
 MAX_DIRECT_RESULT_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
 _ROW_OVERHEAD_BYTES: Final = 64
@@ -117,6 +118,18 @@ class InlineBatch:
         self._authorizer.limits.trim_caches(None)
 
 
+def _plan(sql: str) -> tuple[str, bool]:
+    """Return the text that SQLite runs for a query, and whether it may come from the statement cache.
+
+    Pragmas and EXPLAIN may not, because they do not check the version of the schema.
+    """
+    rewritten = hide_server_tables(sql)
+    return rewritten, analyze(rewritten).first_word not in {"PRAGMA", "EXPLAIN"}
+
+
+_plan_cached: Final = lru_cache(MAX_CACHED_STATEMENTS)(_plan)  # a plan depends on nothing else
+
+
 def _run_direct_query(
     connection: apsw.Connection,
     authorizer: Authorizer,
@@ -128,9 +141,10 @@ def _run_direct_query(
     tracer = _SingleStatementTracer(authorizer)
     cursor = connection.cursor()
     cursor.exec_trace = tracer
-    rewritten = hide_server_tables(sql)
+    rewritten, can_cache = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
     try:
-        can_cache = not refresh_schema_if_unchecked(connection, rewritten)
+        if not can_cache:
+            connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")  # reloads a changed schema
         authorizer.begin(rewritten, parameters)
         if registered is not None:
             authorizer.require_unaffected_by(registered)
