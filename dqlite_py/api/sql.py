@@ -60,7 +60,7 @@ class _SqlHandlers:
 
     def execute(self, request: pb.ExecuteRequest, call: CallContext) -> Awaitable[pb.ExecuteResponse]:
         unsent: UnsentResults | None = call.unsent_results
-        run = partial(self._service.execute, request, call.caller)
+        run: Callable[[], Awaitable[pb.ExecuteResponse]] = partial(self._service.execute, request, call.caller)
         if unsent is not None:
             run = partial(unsent.write, self._admission, tenant_of(call.caller, request.database), request, run)
         return run() if call.caller is None else self._redact_if_write_only(run, request, call.caller)
