@@ -120,6 +120,7 @@ nav:
       - flags.md
       - python-api.md
       - sql-reference.md
+      - sql-shell-reference.md
       - http-api.md
       - hrana.md
       - etcd-compatibility.md
