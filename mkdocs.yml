@@ -86,9 +86,7 @@ nav:
       - sql-over-http.md
       - libSQL's clients:
           - javascript.md
-          - go.md
-          - rust.md
-          - python-libsql.md
+          - libsql-clients.md
           - load-balancing.md
       - change-data-capture.md
       - webhooks.md

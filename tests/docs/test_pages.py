@@ -31,9 +31,7 @@ PAGES_WITH_OWN_TESTS = {
     "installation.md",
     "upgrading.md",
     "javascript.md",
-    "go.md",
-    "rust.md",
-    "python-libsql.md",
+    "libsql-clients.md",
     "load-balancing.md",
 }
 

@@ -12,7 +12,19 @@ from tests.docs.pages import DOCS, PageRunner, code_blocks
 from tests.libsql_clients.deployment import Deployment
 from tests.libsql_clients.projects import ENVIRONMENT, create_project
 
-GUIDES = {"javascript": "javascript.md", "go": "go.md", "rust": "rust.md", "python": "python-libsql.md"}
+PAGE = DOCS / "libsql-clients.md"
+SETUP = code_blocks(PAGE, "Create a database")
+GUIDES = {
+    "javascript": code_blocks(DOCS / "javascript.md"),
+    "go": SETUP + code_blocks(PAGE, "Go"),
+    "rust": SETUP + code_blocks(PAGE, "Rust"),
+    "python": SETUP + code_blocks(PAGE, "Python"),
+}
+
+
+def test_every_runnable_block_belongs_to_a_guide() -> None:
+    runnable = {block for block in code_blocks(PAGE) if "unrun" not in block.words}
+    assert runnable.difference(*GUIDES.values()) == set()
 
 
 @pytest.mark.long
@@ -26,7 +38,7 @@ def test_a_guide_does_what_it_says(machines: Machines, language: str) -> None:
     (folder / "src").mkdir()
     exports = [f"export {shlex.join(f'{name}={value}' for name, value in ENVIRONMENT.items())}\n"]
     runner = PageRunner(machines)
-    for block in code_blocks(DOCS / GUIDES[language]):
+    for block in GUIDES[language]:
         if "unrun" in block.words:
             continue
         if block.language == "sh":

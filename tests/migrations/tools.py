@@ -170,7 +170,7 @@ class Goose(CommandLineTool):
         (self.folder / "migrations").mkdir(exist_ok=True)
         (self.folder / f"migrations/{len(self.history) + 1}_{change.name}.sql").write_text("\n".join(lines))
         program = _go_program("github.com/pressly/goose/v3/cmd/goose", _GOOSE_TAGS)
-        command = guide_command("go.md", "goose ").replace("goose", str(program))
+        command = guide_command("libsql-clients.md", "goose ").replace("goose", str(program))
         self.shell(command if self.target.address else command.replace(" turso ", " sqlite3 "))
 
 
