@@ -127,6 +127,7 @@ nav:
       - performance.md
       - soak-test.md
       - compatibility.md
+      - older-releases.md
       - changelog.md
   - Concepts:
       - high-availability.md
