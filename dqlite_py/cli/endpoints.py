@@ -152,7 +152,6 @@ class ServerTarget:
         # getpeercert() returns the parsed fields only for a verified certificate.
         trusting = client_context_for_bundle(pem, files)
         trusting.check_hostname = False
-        trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         with connect_tls(host, int(port), trusting) as verified:
             return pem.encode(), _name_in(verified.getpeercert())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import IO, Any
 
 import click
@@ -12,6 +13,7 @@ from dqlite_py.cli.output import print_rows
 from dqlite_py.cli.rpc import call_first_available, call_once
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import webhook_pb2 as pb
+from dqlite_py.system.tls import pem
 
 MAX_FILE_CHARACTERS = 64 << 10  # the server refuses less
 TEXT_FILE = click.File(encoding="ascii", errors="replace")
@@ -36,7 +38,7 @@ def command() -> None:
 )
 @click.option(
     "--receiver-ca",
-    type=TEXT_FILE,
+    type=click.File("rb"),
     metavar="FILE",
     help="CA bundle that verifies the receiver's certificate, in PEM. [default: the leader's system CAs]",
 )
@@ -45,7 +47,7 @@ def set_command(
     database: str,
     url: str,
     secret_file: IO[str] | None,
-    receiver_ca: IO[str] | None,
+    receiver_ca: IO[bytes] | None,
     endpoints: str,
     tls: ClientTlsOptions,
     output: str,
@@ -60,7 +62,7 @@ def set_command(
     Example:
       dqlite-py webhook set orders https://search.example.com/changes
     """
-    request = pb.SetWebhookRequest(database=database, url=url, secret=_read(secret_file), ca_pem=_read(receiver_ca))
+    request = pb.SetWebhookRequest(database=database, url=url, secret=_read(secret_file), ca_pem=_read_ca(receiver_ca))
     secret = call_once(parse_endpoints(endpoints, tls), request).secret
     click.echo(json.dumps({"database": database, "url": url, "secret": secret}) if output == "json" else secret)
 
@@ -107,6 +109,18 @@ def webhook_row(webhook: pb.WebhookStatus) -> dict[str, Any]:
         "sequence": webhook.sequence or None,
         "error": webhook.error or None,
     }
+
+
+def _read_ca(file: IO[bytes] | None) -> str:
+    """Return a CA file as plain PEM, which is the only form that servers accept."""
+    if file is None:
+        return ""
+    if not (content := file.read(pem.MAX_FILE_BYTES)).strip():
+        raise click.UsageError(f"{file.name} is empty")
+    with suppress(ValueError):  # the server decides about a damaged file
+        if certificates := [block for block in pem.parse_blocks(content) if block.kind == pem.CERTIFICATE]:
+            content = pem.join_blocks(certificates)
+    return content[:MAX_FILE_CHARACTERS].decode("ascii", "replace").strip()
 
 
 def _read(file: IO[str] | None) -> str:

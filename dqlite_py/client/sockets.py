@@ -72,6 +72,8 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
     """
     if not settings.secure:
         return None
+    from dqlite_py.system.tls.trust import verifying_context  # imported lazily: only TLS needs it
+
     for path in filter(None, (settings.cafile, settings.certfile, settings.keyfile)):
         try:
             with open(path, "rb"):
@@ -79,7 +81,7 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
         except OSError as error:
             raise InterfaceError(f"cannot read the TLS file {path}: {error.strerror}") from None
     try:
-        context = ssl.create_default_context(cafile=settings.cafile or None)
+        context = verifying_context(ca_file=settings.cafile or None)
         if settings.certfile:
             context.load_cert_chain(settings.certfile, settings.keyfile)
     except ssl.SSLError as error:
@@ -87,8 +89,6 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
         raise InterfaceError(
             f"cannot load the TLS files {names}: {error.reason or error}. They must be in PEM format"
         ) from None
-    # Newer Pythons require X.509 extensions that the CA certificates of many clusters lack.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])
     return context
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import ssl
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -30,6 +29,7 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.system.listening import unmap_ipv4
 from dqlite_py.system.tls import pem
 from dqlite_py.system.tls.self_signed import key_pem
+from dqlite_py.system.tls.trust import verifying_context
 
 MAX_DIALERS = 8
 FIRST_BYTE_TIMEOUT_S = 0.5
@@ -253,9 +253,7 @@ def _presents_certificate_of(url: str, ca: CertificateAuthority) -> bool:
     endpoint, key = Endpoint.parse("server", url), signing.new_key()
     if not endpoint.uses_tls:
         return False
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.load_verify_locations(cadata=to_pem(ca.certificate).decode())
+    context = verifying_context(ca_pem=to_pem(ca.certificate).decode(), check_hostname=False)
     own = to_pem(ca.sign(CertificateProfile(ca_names.CLIENT_PAIR), key.public_key())) + key_pem(key)
     with pem.in_memory_file_path(own) as path:
         context.load_cert_chain(path)

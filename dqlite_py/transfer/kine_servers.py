@@ -15,6 +15,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
+from dqlite_py.system.tls.trust import verifying_context
 from dqlite_py.transfer import kine_endpoints
 from dqlite_py.transfer.keyspace import TransferRefused
 from dqlite_py.transfer.kine import REVISIONS_QUERY, KineRow, require_known_columns
@@ -142,13 +143,12 @@ def _connect_mysql(driver: Any, server: MySqlEndpoint, tls: DatastoreTlsFiles) -
 
 def _tls_context(tls: DatastoreTlsFiles, *, verify: bool) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=tls.cafile or None)
+        context = verifying_context(ca_file=tls.cafile or None)
         if tls.certfile:
             context.load_cert_chain(tls.certfile, tls.keyfile)
     except OSError as error:
         files = ", ".join(filter(None, tls))
         raise TransferRefused(reason=f"cannot load {files}: {error.strerror}") from error
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Go accepts the certificates that MySQL makes
     if not verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context

@@ -17,6 +17,7 @@ import apsw
 import yaml
 
 from dqlite_py.backup import storage
+from dqlite_py.system.tls.trust import verifying_context
 from dqlite_py.transfer import kine_sqlite
 from dqlite_py.transfer.dqlite_client import DqliteFailure, connect
 from dqlite_py.transfer.keyspace import TransferRefused, WarningCallback
@@ -150,11 +151,9 @@ def _tls_context(cluster: DqliteConnectionSettings) -> ssl.SSLContext:
     All servers of such a cluster share one certificate. The context presents that certificate, and
     trusts no other.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False  # the shared certificate names only the first node
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
-        context.load_verify_locations(cluster.cert)
+        # The shared certificate names only the first node.
+        context = verifying_context(ca_file=str(cluster.cert), check_hostname=False)
         context.load_cert_chain(cluster.cert, cluster.key)
     except OSError as error:
         raise TransferRefused(

@@ -17,6 +17,7 @@ import h11
 from dqlite_py.errors import DqliteError
 from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.system.tls.contexts import describe_tls_error
+from dqlite_py.system.tls.trust import verifying_context
 from dqlite_py.webhooks.table import State
 
 REQUEST_TIMEOUT_S: Final = 15.0  # from the name lookup to the end of the response
@@ -46,7 +47,7 @@ class RequestFailed(DeliveryFailed):
 
 def tls_context(ca_pem: str) -> ssl.SSLContext:
     """Return a context that trusts these CAs, or the system's if there are none. Blocks; raises SSLError."""
-    return ssl.create_default_context(cadata=ca_pem or None)
+    return verifying_context(ca_pem=ca_pem or None)
 
 
 class HttpSender:

@@ -10,7 +10,6 @@ The module imports little, because it must finish before k3s exits. Otherwise th
 from __future__ import annotations
 
 import json
-import ssl
 import sys
 from collections.abc import Mapping
 from contextlib import closing
@@ -21,6 +20,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from dqlite_py.system.interfaces import Network, read_network
+from dqlite_py.system.tls.trust import verifying_context
 
 _TIMEOUT_S: Final = 10.0
 
@@ -34,7 +34,7 @@ def outdated_addresses(node: Mapping[str, Any], network: Network) -> list[str]:
 
 
 def _connect_as_kubelet(api_url: str, agent_directory: Path) -> HTTPSConnection:
-    context = ssl.create_default_context(cafile=agent_directory / "server-ca.crt")
+    context = verifying_context(ca_file=str(agent_directory / "server-ca.crt"))
     context.load_cert_chain(agent_directory / "client-kubelet.crt", agent_directory / "client-kubelet.key")
     return HTTPSConnection(urlsplit(api_url).netloc, context=context, timeout=_TIMEOUT_S)
 

@@ -37,6 +37,7 @@ from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run,
 from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual_ip, virtual_ip_steps
 from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.system.tls.trust import verifying_context
 
 if TYPE_CHECKING:
     from dqlite_py.cli.installer.k3s_state import DatastoreClient
@@ -225,7 +226,7 @@ def _restart() -> None:
 
 def _download() -> bytes:
     try:
-        with urlopen(INSTALLER_URL, timeout=_DOWNLOAD_TIMEOUT_S) as response:
+        with urlopen(INSTALLER_URL, timeout=_DOWNLOAD_TIMEOUT_S, context=verifying_context()) as response:
             return bytes(response.read())
     except (OSError, HTTPException) as error:
         raise StartRefused(

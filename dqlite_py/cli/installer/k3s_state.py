@@ -21,6 +21,7 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 from dqlite_py.system.tls.pem import in_memory_file_path
+from dqlite_py.system.tls.trust import verifying_context
 
 RECORD_KEY: Final = b"/dqlite-py/k3s/settings"
 _CALL_TIMEOUT_S: Final = 5.0
@@ -103,10 +104,9 @@ def token_client(urls: Sequence[str], token: ClusterToken, wait_s: float = 0.0) 
         signing.new_key(),
     )
     own = signing.to_pem(ca.sign(signing.CertificateProfile(CLIENT_PAIR), key.public_key()))
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(cadata=signing.to_pem(*cas).decode())
+    # This CA signs server certificates only for members, so any name is accepted.
+    context = verifying_context(ca_pem=signing.to_pem(*cas).decode(), check_hostname=False)
     context.set_alpn_protocols(["h2"])
     with in_memory_file_path(own + key_pem(key)) as path:
         context.load_cert_chain(path)
-    context.check_hostname = False  # this CA signs server certificates only for members
     return DatastoreClient(urls, context, wait_s)

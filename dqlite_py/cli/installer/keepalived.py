@@ -26,6 +26,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
+from dqlite_py.system.tls.trust import verifying_context
 
 DEVICE: Final = "dqlite-vip"
 RUNTIME_DIRECTORY: Final = Path("/run/dqlite-py.virtual-ip")
@@ -148,10 +149,8 @@ class ApiServer:
         return False
 
     def _context(self) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False  # the CA identifies the cluster
-        context.load_verify_locations(self._certificates / "server-ca.crt")
-        return context
+        # The CA identifies the cluster, so any name is accepted.
+        return verifying_context(ca_file=str(self._certificates / "server-ca.crt"), check_hostname=False)
 
 
 def is_taken(address: str, api: ApiServer) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls import pem
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, describe_tls_error, load_key_pair
+from dqlite_py.system.tls.trust import verifying_context
 
 PROBE_TIMEOUT_S = 5.0
 CA_BUNDLE_PATH = "/cacerts"
@@ -46,7 +47,7 @@ def read_ca_key_and_cert_pem(files: TlsFiles) -> tuple[bytes | None, bytes | Non
     try:
         authorities = _bundle(files.ca_bundle) if files.ca_bundle else None
         if files.certificate:
-            scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             certificate, key = load_key_pair(scratch, files.certificate, files.key)
     except ValueError as error:
         raise StartRefused(reason=f"TLS: {error}") from error
@@ -69,21 +70,18 @@ def _bundle(path: str) -> bytes:
 
 def _count(bundle: bytes) -> int:
     """Return the number of certificates that OpenSSL finds in ``bundle``."""
-    scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        scratch.load_verify_locations(cadata=bundle.decode("ascii"))
+        return verifying_context(ca_pem=bundle.decode("ascii")).cert_store_stats()["x509"]
     except (UnicodeDecodeError, ssl.SSLError):
         return 0
-    return scratch.cert_store_stats()["x509"]
 
 
 def _verifies(bundle: bytes, files: TlsFiles) -> bool:
-    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_side.check_hostname = False
     try:
-        client_side.load_verify_locations(cadata=bundle.decode("ascii"))
+        client_side = verifying_context(ca_pem=bundle.decode("ascii"), check_hostname=False)
     except ssl.SSLError:
         return False
+    client_side.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN  # otherwise every certificate would be its own CA
     return not _handshake_error(files, client_side)
 
 
@@ -93,13 +91,10 @@ def certificate_problem_for_host(host: str | None, files: TlsFiles) -> str:
     This checks the names, validity period and key usage, but not the issuer. Without ``host``, any
     name passes. Raises StartRefused naming an unusable file.
     """
-    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_side.check_hostname = host is not None
-    client_side.hostname_checks_common_name = False
-    client_side.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
     certificate = read_ca_key_and_cert_pem(files)[2]
     assert certificate is not None, "the TLS files include no certificate"
-    client_side.load_verify_locations(cadata=certificate.decode("ascii"))
+    client_side = verifying_context(ca_pem=certificate.decode("ascii"), check_hostname=host is not None)
+    client_side.hostname_checks_common_name = False
     return _handshake_error(files, client_side, host)
 
 
@@ -129,10 +124,8 @@ def client_context_for_bundle(bundle: str, client_files: TlsFiles) -> ssl.SSLCon
     The client presents the certificate in ``client_files``, if there is one. Raises StartRefused
     for an unusable key pair, and ssl.SSLError for an invalid bundle.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = verifying_context(ca_pem=bundle)
     context.hostname_checks_common_name = False
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in `client_context`
-    context.load_verify_locations(cadata=bundle)
     context.set_alpn_protocols(["h2"])
     if client_files.certificate:
         try:
@@ -228,5 +221,5 @@ def fetch_ca_bundle(host: str, port: int, client_files: TlsFiles) -> bytes:
 
 def system_ca_bundle() -> bytes:
     """Return the CA certificates that this machine trusts, as PEM."""
-    certificates: Sequence[bytes] = ssl.create_default_context().get_ca_certs(binary_form=True)
+    certificates: Sequence[bytes] = verifying_context().get_ca_certs(binary_form=True)
     return "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()

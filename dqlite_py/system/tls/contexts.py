@@ -12,8 +12,8 @@ import logging
 import ssl
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
@@ -23,6 +23,7 @@ from dqlite_py.system import open_files
 from dqlite_py.system.tls import der, pem
 from dqlite_py.system.tls.established import EstablishedConnections, TrustAnchor, read_trust_anchors
 from dqlite_py.system.tls.pem import stat_fingerprints
+from dqlite_py.system.tls.trust import VERIFY_FLAGS, verifying_context
 
 # --- describing and logging failed handshakes -----------------------------------------------------
 log = logging.getLogger(__name__)
@@ -476,7 +477,7 @@ def server_context(
             context.set_alpn_protocols(list(alpn))
         if verify_clients:
             context.verify_mode = ssl.CERT_REQUIRED
-            _load_authorities(context, files.ca_bundle, ssl.Purpose.CLIENT_AUTH)
+            _trust_clients_of(context, files.ca_bundle)
         return context
 
     return _reloading_context(ssl.PROTOCOL_TLS_SERVER, files, build)
@@ -503,7 +504,7 @@ def client_context(
     revocations = _revocations(files.revocation_lists) if verify_server else None
 
     def build() -> _Context:
-        context = _ClientContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = _verifying_client(files.ca_bundle) if verify_server else _unverifying_client()
         context.allowed = allowed if verify_server else ALLOW_ALL_SUBJECTS
         context.revocations = revocations
         policy.apply(context)
@@ -512,12 +513,8 @@ def client_context(
             load_key_pair(context, files.certificate, files.key)
         if alpn:
             context.set_alpn_protocols(list(alpn))
-        if not verify_server:
+        if verify_server and files.ca_bundle and accepts_any_host(files.ca_bundle):
             context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
-            return context
-        _load_authorities(context, files.ca_bundle, ssl.Purpose.SERVER_AUTH)
-        context.check_hostname = not (files.ca_bundle and accepts_any_host(files.ca_bundle))
         return context
 
     return _reloading_context(ssl.PROTOCOL_TLS_CLIENT, files, build)
@@ -724,15 +721,37 @@ def _load_chain(context: ssl.SSLContext, chain: list[pem.PemBlock], key: pem.Pem
     return certificate, private
 
 
-def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> None:
-    # Every certificate in the file is a trust anchor, even an intermediate one, as in etcd.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    if not path:
-        context.load_default_certs(purpose)
+def _verifying_client(ca_bundle: str) -> _Context:
+    with _clean_ca_file(ca_bundle) if ca_bundle else nullcontext() as clean:
+        context = verifying_context(ca_file=clean, context_class=_ClientContext)
+        assert isinstance(context, _ClientContext)
+        if clean:
+            context.anchors = read_trust_anchors(clean)
+    return context
+
+
+def _unverifying_client() -> _Context:
+    context = _ClientContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _trust_clients_of(context: _ServerContext, ca_bundle: str) -> None:
+    context.verify_flags = VERIFY_FLAGS
+    if not ca_bundle:
+        context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
         return
+    with _clean_ca_file(ca_bundle) as clean:
+        context.load_verify_locations(clean)
+        context.anchors = read_trust_anchors(clean)
+
+
+@contextmanager
+def _clean_ca_file(path: str) -> Iterator[str]:
+    """Yield the path of a copy that cannot change while it is loaded. Raises ValueError naming a damaged file."""
     with pem.in_memory_file_path(pem.join_blocks(pem.read_certificates(path))) as clean:
         try:
-            context.load_verify_locations(clean)
+            yield clean
         except ssl.SSLError as error:
             raise ValueError(f"{path} contains a damaged certificate ({describe_tls_error(error)})") from error
-        context.anchors = read_trust_anchors(clean)

@@ -1,0 +1,51 @@
+"""The source of every TLS client context that verifies a server.
+
+Python's default flags depend on its version, so they are set explicitly here. The driver imports
+this module, which must therefore work on every operating system.
+"""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from typing import Final
+
+from dqlite_py.system.tls import pem
+
+# As in Go, every certificate of a CA file is a trust anchor, even an intermediate one.
+# VERIFY_X509_STRICT is absent, because it refuses CAs such as those of `openssl req -x509` and MySQL.
+VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+def verifying_context(
+    *,
+    ca_file: str | None = None,
+    ca_pem: str | None = None,
+    check_hostname: bool = True,
+    context_class: type[ssl.SSLContext] = ssl.SSLContext,
+) -> ssl.SSLContext:
+    """Return a client context that trusts the CAs in ``ca_file`` or ``ca_pem``, or the system's if both are None.
+
+    The call blocks. Raises OSError, which includes ssl.SSLError, if the CAs cannot be loaded, and
+    ValueError if ``ca_pem`` is empty.
+    """
+    context = context_class(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags = VERIFY_FLAGS
+    context.check_hostname = check_hostname
+    if ca_file is not None:
+        _load_file(context, ca_file)
+    if ca_pem is not None:
+        context.load_verify_locations(cadata=ca_pem)
+    if ca_file is None and ca_pem is None:
+        context.load_default_certs()
+    return context
+
+
+def _load_file(context: ssl.SSLContext, path: str) -> None:
+    with suppress(ValueError):  # OpenSSL tolerates some kinds of damage, and reports the others below
+        blocks = pem.read_certificates(path)
+        if all(block.label != "TRUSTED CERTIFICATE" for block in blocks):  # `cadata` cannot carry trust settings
+            context.load_verify_locations(cadata=pem.join_blocks(blocks).decode("ascii"))
+            return
+    context.load_verify_locations(path)
