@@ -29,12 +29,12 @@ BUILD_TIMEOUT_S = 1800.0
 KEPT_PACKAGES = 6  # each takes 60 MB, and every change to the program makes a new one
 # The requirements of a test that builds or installs a package.
 PACKAGE_TOOLS = (program("go", "golang"), program("apt-get", "apt"), program("dpkg", "dpkg"))
-# After a reboot, boot.sh mounts the same overlay.
+# After a reboot, boot.sh mounts the same overlay. It hides the policy-rc.d of a host that is a container.
 WRITABLE_USR = """
 if [ ! -d /usr.upper ]; then
     mkdir -p /usr.upper /usr.work /var/lib/dpkg /run/local && mount --rbind /usr/local /run/local &&
     mount -t overlay overlay -o lowerdir=/usr,upperdir=/usr.upper,workdir=/usr.work /usr &&
-    mount --rbind /run/local /usr/local
+    mount --rbind /run/local /usr/local && rm -f /usr/sbin/policy-rc.d
 fi
 """
 

@@ -155,6 +155,22 @@ def test_installing_the_same_version_again_leaves_a_stopped_member_stopped(
     assert_runs_package_with_settings(machine)
 
 
+def test_a_member_keeps_serving_if_the_policy_forbids_its_restart(machine: SystemdMachine) -> None:
+    package = package_of_checkout("deb")
+    DPKG.install(machine, package)
+    machine.check_output(f"dqlite-py service install --cluster-init {SETTINGS}")
+    machine.check_output("echo 'exit 101' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d")
+    done = DPKG.try_install(machine, package)
+    assert done.returncode == 0
+    assert "systemctl try-restart dqlite-py.service" in done.stdout
+    insert(machine, 1)
+    machine.check_output("dqlite-py status && dqlite-py snapshot save /var/tmp/saved.zip")
+    assert running_program(machine).endswith("(deleted)")
+    machine.check_output("systemctl try-restart dqlite-py.service")
+    assert_runs_package_with_settings(machine)
+    assert rows(machine) == [1]
+
+
 def test_an_upgrade_on_a_full_disk_can_be_repeated(tool: PackageTool, machine: SystemdMachine) -> None:
     first, second = package_of_checkout(tool.kind), package_of_checkout(tool.kind, NEXT_VERSION)
     copy_package(machine, first)

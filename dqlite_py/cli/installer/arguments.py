@@ -53,7 +53,7 @@ Environment variables:
                                       Defaults for --server, --token, --token-file and --source.
   INSTALL_DQLITE_PY_EXEC              Additional flags.
   INSTALL_DQLITE_PY_PYTHON            The Python interpreter to use.
-  INSTALL_DQLITE_PY_BIN_DIR           Directory for commands. [default: /usr/local/bin]
+  INSTALL_DQLITE_PY_BIN_DIR           Directory for commands. [default: /usr/local/bin, or /opt/bin]
   INSTALL_DQLITE_PY_SYSTEMD_DIR       Directory for the unit. [default: /etc/systemd/system]
   INSTALL_DQLITE_PY_SKIP_ENABLE=true  Do not enable or start the service.
   INSTALL_DQLITE_PY_SKIP_START=true   Do not start the service.

@@ -30,6 +30,7 @@ def check(facts: Facts) -> Choices:
         raise StartRefused(reason=UNFINISHED)
     elif facts.command is Command.SET:
         _check_set(facts)
+    _check_directories(facts)
     for name, path in restore.local_sources(facts.settings).items():
         if path in facts.host.unreadable_paths:
             raise StartRefused(reason=f"--{name}: cannot read {path}")
@@ -45,6 +46,21 @@ def check(facts: Facts) -> Choices:
     if facts.sets_up_k3s:
         check_fit(facts, choices.settings)
     return choices
+
+
+def _check_directories(facts: Facts) -> None:
+    layout = facts.settings.layout
+    remedies = {
+        layout.settings: "make it writable",
+        layout.command_directory: "set INSTALL_DQLITE_PY_BIN_DIR to another directory for commands",
+    }
+    if facts.host.has_systemd:
+        remedies[layout.unit_directory] = "set INSTALL_DQLITE_PY_SYSTEMD_DIR to another directory for units"
+    if not facts.service.has_data:  # a failed data disk must not block an upgrade
+        remedies[layout.state] = "make it writable"
+    for directory, remedy in remedies.items():
+        if directory in facts.host.read_only_directories:
+            raise StartRefused(reason=f"cannot write to {directory}; {remedy}, and repeat the command")
 
 
 def _check_install(facts: Facts) -> None:

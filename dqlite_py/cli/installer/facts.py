@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from pathlib import Path
 
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.etcd_settings import EtcdFiles
@@ -38,6 +39,7 @@ class Host:
     shells: tuple[str, ...] = ()
     is_bundle: bool = False  # pip cannot add packages to the program
     optional_modules: frozenset[str] = frozenset()  # those that the program has
+    read_only_directories: frozenset[Path] = frozenset()  # among those of the layout
     # Both sets cover the paths that the flags name.
     unreadable_paths: frozenset[str] = frozenset()
     directories: frozenset[str] = frozenset()

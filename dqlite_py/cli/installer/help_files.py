@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer.layout import PACKAGE_PREFIX, Layout, Program
-from dqlite_py.cli.installer.steps import Step, capture, delete, write_file
+from dqlite_py.cli.installer.steps import Step, capture, delete, optional, write_file
 
 _COMPLETIONS: Final = {
     "bash": "bash-completion/completions/dqlite-py",
@@ -33,10 +33,10 @@ def write_help(layout: Layout, program: Program, shells: Iterable[str]) -> Itera
         yield remove_help(layout)
         return
     pages = _share(layout) / "man/man1"
-    yield Step(f"write the man pages to {pages}", partial(_write_pages, pages, program))
+    yield optional(Step(f"write the man pages to {pages}", partial(_write_pages, pages, program)))
     for shell in shells:
         path = _share(layout) / _COMPLETIONS[shell]
-        yield Step(f"write {path}", partial(_write_completion, path, shell, program))
+        yield optional(Step(f"write {path}", partial(_write_completion, path, shell, program)))
 
 
 def _write_pages(directory: Path, program: Program) -> None:
@@ -55,4 +55,4 @@ def remove_help(layout: Layout) -> Step:
     def apply() -> None:
         delete(*share.glob("man/man1/dqlite-py*.1"), *(share / name for name in _COMPLETIONS.values()))
 
-    return Step(f"remove the man pages and completions of dqlite-py in {share}", apply)
+    return optional(Step(f"remove the man pages and completions of dqlite-py in {share}", apply))

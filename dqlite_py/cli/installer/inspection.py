@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import TypeVar
 
 from dqlite_py.cli.installer import credentials, installed, k3s_migration, k3s_setup, membership, restore
@@ -17,7 +18,14 @@ from dqlite_py.cli.installer.flags import Flags, either_form, name_of, read_text
 from dqlite_py.cli.installer.help_files import installed_shells
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.k3s_choices import migration_of
-from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record, require_root
+from dqlite_py.cli.installer.layout import (
+    FALLBACK_COMMAND_DIRECTORY,
+    Layout,
+    Program,
+    has_systemd,
+    read_record,
+    require_root,
+)
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
@@ -34,6 +42,7 @@ _T = TypeVar("_T")
 
 def read_machine(command: Command, request: Request, program: Program, layout: Layout) -> Facts:
     """Return the facts that need no other machine. Raises StartRefused and InvalidSetting for a malformed file."""
+    layout = _with_writable_commands(layout)
     if request.token_file:
         request = replace(request, token=read_token(request.token_file))
     if request.token and not request.is_dry_run:
@@ -50,8 +59,23 @@ def read_machine(command: Command, request: Request, program: Program, layout: L
     return Facts(command, request, program, settings, _read_host(request, program, settings), service, k3s)
 
 
+def _with_writable_commands(layout: Layout) -> Layout:
+    is_chosen = os.environ.get("INSTALL_DQLITE_PY_BIN_DIR") or layout.command_directory != Layout().command_directory
+    if is_chosen or not _is_read_only(layout.command_directory):
+        return layout
+    return replace(layout, command_directory=FALLBACK_COMMAND_DIRECTORY)
+
+
+def _is_read_only(directory: Path) -> bool:
+    """Return whether root can neither write to ``directory`` nor create it. Other users cannot tell."""
+    existing = next(filter(os.path.exists, (directory, *directory.parents)))
+    return os.geteuid() == 0 and not (existing.is_dir() and os.access(existing, os.W_OK))
+
+
 def _read_host(request: Request, program: Program, settings: Settings) -> Host:
     paths = list(filter(None, (*restore.local_sources(settings).values(), request.k3s_installer)))
+    layout = settings.layout
+    written = (layout.settings, layout.state, layout.unit_directory, layout.command_directory)
     return Host(
         network=read_network(settings.configured.items("server")),
         environment=dict(os.environ),
@@ -62,6 +86,7 @@ def _read_host(request: Request, program: Program, settings: Settings) -> Host:
         shells=installed_shells(),
         is_bundle=program.is_bundle,
         optional_modules=find_modules(program, *(extra.module for extra in EXTRAS)),
+        read_only_directories=frozenset(filter(_is_read_only, written)),
         unreadable_paths=frozenset(path for path in paths if not os.access(path, os.R_OK)),
         directories=frozenset(filter(os.path.isdir, paths)),
     )

@@ -19,6 +19,7 @@ from dqlite_py.errors import StartRefused
 PRODUCT: Final = "dqlite-py"
 SCRIPT_PREFIX: Final = Path("/opt/dqlite-py")  # where install.sh puts the program
 PACKAGE_PREFIX: Final = Path("/usr/lib/dqlite-py")  # where the .deb and the .rpm put it
+FALLBACK_COMMAND_DIRECTORY: Final = Path("/opt/bin")  # as for k3s, if /usr/local/bin is read-only
 DEFAULT_CLIENT_PORT: Final = 2379
 PROXY_PORT: Final = 2378  # k3s itself uses 2381, 2382, 2399 and 2400
 PROXY_UNIT: Final = "dqlite-py.proxy.service"  # the dot keeps it apart from the units of instances

@@ -18,7 +18,7 @@ from dqlite_py.cli.installer.installed import join_token
 from dqlite_py.cli.installer.k3s import K3S_UNIT
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
-from dqlite_py.cli.installer.layout import Program
+from dqlite_py.cli.installer.layout import FALLBACK_COMMAND_DIRECTORY, Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import say, warn
 from dqlite_py.system.escaping import printable
@@ -104,6 +104,8 @@ def say_what_next(facts: Facts, settings: Settings) -> None:
     layout, me = settings.layout, f"{command_name(os.environ)}{settings.layout.option}"
     if facts.request.is_dry_run:
         say("This dry run changed nothing, and checked nothing against other machines. A real run would end with:")
+    if layout.command_directory == FALLBACK_COMMAND_DIRECTORY:
+        say(f"The command is {layout.wrapper}. Add its directory to PATH if your shell does not find it.")
     if settings.is_witness:
         say(f"This witness serves no clients. Check its health at http://localhost:{settings.port + 2}/health.")
     elif facts.sets_up_k3s:

@@ -25,6 +25,7 @@ from dqlite_py.cli.installer.steps import (
     capture,
     delete,
     execute,
+    is_skipped_by_policy,
     remove,
     run,
     say,
@@ -157,6 +158,8 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
+    if is_skipped_by_policy(verb, layout.unit):
+        return
     journal = f"journalctl -u {layout.name}"
     action = f"Starting {layout.unit}" if verb == "restart" else f"Restarting {layout.unit} if it runs,"
     say(f"{action} and waiting until it is ready (follow its log with '{journal} -f')")

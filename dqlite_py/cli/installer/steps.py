@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dqlite_py.cli.installer.debian_policy import POLICY_PROGRAM, is_forbidden
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import UMASK
 from dqlite_py.errors import StartRefused
@@ -56,16 +57,25 @@ def warn(text: str) -> None:
     print(f"warning: {text}", file=sys.stderr, flush=True)
 
 
+def is_skipped_by_policy(verb: str, unit: str) -> bool:
+    """Return whether Debian's policy forbids ``systemctl VERB UNIT``, and tell the operator if it does."""
+    if is_skipped := is_forbidden(verb, unit):
+        say(f"{POLICY_PROGRAM} does not allow `systemctl {verb} {unit}`. Run it yourself, on one machine at a time.")
+    return is_skipped
+
+
 def execute(
     words: Sequence[str],
     failure: str = "",
     environment: Mapping[str, str] | None = None,
     timeout_s: float | None = None,
 ) -> None:
-    """Run a command that shares this process's output.
+    """Run a command that shares this process's output, unless it changes a unit against Debian's policy.
 
     Raises StartRefused with ``failure`` if it fails, and subprocess.TimeoutExpired.
     """
+    if words[0] == "systemctl" and is_skipped_by_policy(words[1], words[-1]):
+        return
     done = subprocess.run(words, env=environment, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False)  # noqa: S603
     if code := done.returncode:
         raise StartRefused(reason=failure or f"`{shlex.join(words)}` failed with exit code {code}")
@@ -86,6 +96,18 @@ def capture(words: Sequence[str], environment: Mapping[str, str] | None = None) 
 def run(*words: str, failure: str = "") -> Step:
     """Return the step that runs a command."""
     return Step(f"run {shlex.join(words)}", partial(execute, words, failure))
+
+
+def optional(step: Step) -> Step:
+    """Return a step whose failure causes only a warning."""
+
+    def apply() -> None:
+        try:
+            step.apply()
+        except (OSError, StartRefused) as error:
+            warn(f"cannot {step.description}, which the service does not need: {getattr(error, 'reason', error)}")
+
+    return Step(step.description, apply, step.details)
 
 
 def write_file(path: Path, text: str, mode: int = 0o644, owner: str = "") -> None:
@@ -125,7 +147,7 @@ def delete(*paths: Path) -> None:
     for path in paths:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
-        else:
+        elif os.path.lexists(path):  # a read-only file system refuses to unlink even a missing file
             path.unlink(missing_ok=True)
 
 

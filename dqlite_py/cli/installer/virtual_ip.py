@@ -16,7 +16,7 @@ from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s
 from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, ApiServer, is_taken, link_of
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
-from dqlite_py.cli.installer.steps import Step, carry_out, execute, run, update_unit, warn, write
+from dqlite_py.cli.installer.steps import Step, carry_out, execute, is_skipped_by_policy, run, update_unit, warn, write
 from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.escaping import printable
@@ -166,6 +166,8 @@ def _start(layout: Layout) -> None:
     if not is_systemd_running():
         return
     execute(["systemctl", "daemon-reload"])
+    if is_skipped_by_policy("start", VIRTUAL_IP_UNIT):
+        return
     execute(["systemctl", "start", "--no-block", VIRTUAL_IP_UNIT])
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     while (problem := virtual_ip_problem(layout)) and time.monotonic() < deadline_s:
