@@ -46,6 +46,7 @@ class AdminHandlers:
     list_webhooks: Callable[[], Iterable[WebhookStatus]] = tuple
     measure_data_age_s: Callable[[], float | None] = lambda: None
     list_refused_joins: Callable[[], Iterable[pb.RefusedJoin]] = tuple
+    would_auth_lock_out: Callable[[], bool] = lambda: False
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -112,6 +113,7 @@ class AdminHandlers:
             advice_after_move=replica.advice_after_move(),
             refused_joins=self.list_refused_joins(),
             auth_enabled=self.is_auth_enabled(),
+            auth_would_lock_out=self.would_auth_lock_out(),
             data_age_s=self.measure_data_age_s(),
             leader_priorities=replica.stats.leader_priorities(),
             databases_near_quota=[

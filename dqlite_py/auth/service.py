@@ -97,6 +97,17 @@ class AuthService:
         trusted = self._trusts_certificates and GATEWAY_METADATA_KEY not in metadata
         return certificate_name or None if trusted else None
 
+    @property
+    def would_lock_out(self) -> bool:
+        """Whether authentication is disabled, and no user with the role root could log in to this member."""
+        state = self.cache.state
+        if state.enabled or self._trusts_certificates:
+            return False
+        with_token = {token.user for token in state.bearer_tokens.values()}
+        # The user root gets its role when authentication is enabled.
+        admins = {name: user for name, user in state.users.items() if ROOT_NAME in (name, *user.roles)}
+        return not any(user.password or name in with_token for name, user in admins.items())
+
     async def authenticate(self, request: rpc.AuthenticateRequest, client: str = "") -> rpc.AuthenticateResponse:
         """Log a user in: verify the password and return a token.
 

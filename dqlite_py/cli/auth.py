@@ -16,9 +16,9 @@ from dqlite_py.cli.endpoints import (
     parse_endpoints,
 )
 from dqlite_py.cli.output import print_table
-from dqlite_py.cli.rpc import ServerConnection, fetch_members
+from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.pb import auth_pb2
+from dqlite_py.pb import admin_pb2, auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.tls import der, pem
@@ -86,6 +86,11 @@ def enable_command(endpoints: str, tls: ClientTlsOptions) -> None:
         if name not in _users(server) or ROOT_NAME not in _roles_of(server, name):
             grant = f"dqlite-py auth grant {shlex.quote(name)} --root"
             raise CallRefused(printable(f"your certificate would be locked out. First run `{grant}`"))
+        if _would_lock_out(server):
+            raise CallRefused(
+                "everyone would be locked out, because this server does not accept certificates as logins. "
+                "First restart the servers with --client-cert-auth"
+            )
         _grant_role(server, ROOT_NAME, ROOT_NAME)
         server.call(rpc.AuthEnableRequest())
     click.echo("Authentication is enabled.")
@@ -113,6 +118,16 @@ def _certificate_user(server: ServerConnection) -> str | None:
     if tls is None or not tls.cert:
         return None
     return der.read_certificate(pem.sort_leaf_first(pem.read_certificates(tls.cert))[0].der).name
+
+
+def _would_lock_out(server: ServerConnection) -> bool:
+    """Return whether the server reports that no administrator could log in. Older versions and etcd do not."""
+    try:
+        return bool(server.call(admin_pb2.DescribeRequest()).auth_would_lock_out)
+    except ServerCallFailed as error:
+        if error.is_unimplemented:
+            return False
+        raise
 
 
 def _users(server: ServerConnection) -> list[str]:

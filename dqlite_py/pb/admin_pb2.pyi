@@ -239,6 +239,7 @@ class DescribeResponse(_message.Message):
     REFUSED_JOINS_FIELD_NUMBER: _builtins.int
     DATABASE_BYTES_FIELD_NUMBER: _builtins.int
     ADVICE_AFTER_MOVE_FIELD_NUMBER: _builtins.int
+    AUTH_WOULD_LOCK_OUT_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -255,6 +256,8 @@ class DescribeResponse(_message.Message):
     """The total size of this member's databases."""
     advice_after_move: _builtins.str
     """Set while the member has a new address and cannot find a quorum: how to reconnect it."""
+    auth_would_lock_out: _builtins.bool
+    """Set while authentication is disabled, if no user with the role root could log in to this member."""
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenMember]:
         """The other members, ordered by id."""
@@ -337,10 +340,11 @@ class DescribeResponse(_message.Message):
         refused_joins: _abc.Iterable[Global___RefusedJoin] | None = ...,
         database_bytes: _builtins.int = ...,
         advice_after_move: _builtins.str = ...,
+        auth_would_lock_out: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015

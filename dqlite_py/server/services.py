@@ -289,6 +289,7 @@ class ServerServices:
             self.webhooks.local_statuses,
             self.data_age.measure_s,
             self._joins.refusals.current,
+            lambda: self.auth_service.would_lock_out,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from dqlite_py.cli.endpoints import ClientTlsOptions, parse_endpoints
 from dqlite_py.cli.main import main
+from dqlite_py.cli.rpc import call_once
+from dqlite_py.pb import rpc_pb2 as rpc
 from harness.pki import Authority
 from harness.processes import Cluster
 from harness.tls_servers import tls_server
@@ -52,3 +55,25 @@ def test_authentication_is_not_enabled_without_a_certificate(capsys: pytest.Capt
         assert main(["auth", "enable", endpoints]) == 1
         assert main(["auth", "status", endpoints]) == 0
         assert "disabled" in capsys.readouterr().out
+
+
+def test_a_server_that_ignores_certificates_needs_a_password(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ca = Authority(tmp_path / "pki")
+    pair = ca.issue("client")
+    with tls_server(tmp_path / "server", ca.issue("server", ["127.0.0.1"]), f"--trusted-ca-file={ca.path}") as server:
+        tls = ClientTlsOptions(str(ca.path), str(pair.certificate), str(pair.key))
+        options = (
+            f"--endpoints={server.address.client}",
+            f"--cacert={ca.path}",
+            f"--cert={tls.cert}",
+            f"--key={tls.key}",
+        )
+        assert main(["auth", "grant", "client", "--root", *options]) == 0
+        assert main(["auth", "enable", *options]) == 1
+        assert "--client-cert-auth" in capsys.readouterr().err
+        call_once(parse_endpoints(server.address.client, tls), rpc.AuthUserAddRequest(name="root", password="secret"))
+        assert main(["auth", "enable", *options]) == 0
+        assert main(["auth", "status", *options]) == 1
+        assert main(["auth", "status", "--user=root:secret", *options]) == 0
