@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from dqlite_py.cli.dismissed_services import with_dismissals
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.cli.k3s_findings import local_k3s_findings
 from dqlite_py.cli.members import membership_role
@@ -54,7 +55,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     endpoints or their cluster have a problem, or, with --cluster, if any member has one. On an
     installed server, a k3s that does not use this datastore is reported too.
     """
-    first = survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster)
+    first = with_dismissals(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
     view, problems = _poll_until_stable(first, partial(refresh_survey, tls=tls, all_members=cluster))
     if output == "json":
         print_rows([status_row(view, report) for report in view.reports], output)

@@ -1,0 +1,39 @@
+"""``dqlite-py status`` on a machine whose member was removed."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.main import main
+from dqlite_py.cluster.dismissal import record_dismissal
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.system.disk import OsDisk
+
+
+def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def advice(address: str) -> str:
+        assert main(["status", f"--endpoints={address}"]) == 1
+        return capsys.readouterr().err
+
+    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr(Layout, "state", tmp_path)
+    with socket.socket() as own, socket.socket() as other, closing(DataDir.open(OsDisk(), str(Layout().data))) as data:
+        for unused in (own, other):
+            unused.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{own.getsockname()[1]}"
+        Layout().settings.mkdir()
+        Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
+        data.store_identity(MemberIdentity(1, 2, "n1"))
+        assert "service rejoin" not in advice(address)
+        record_dismissal(data)
+        assert "service rejoin" in advice(address)
+        assert "service rejoin" not in advice(f"127.0.0.1:{other.getsockname()[1]}")
+        data.store_identity(MemberIdentity(3, 2, "n1"))  # a reset of this member supersedes the record
+        assert "service rejoin" not in advice(address)
