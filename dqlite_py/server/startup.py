@@ -91,7 +91,7 @@ async def open_or_join_cluster(
             log.info(_ignored_flag_message(flag), extra={"flag": flag})
         security = load_server_tls(config, datadir, disk, on_tls_failure)
         if mode is StartMode.RESUME:
-            token = _stored_token(datadir)
+            token = _stored_token(datadir, config.join.token)
             await _resume(config, datadir, disk, token, security)
             origin, is_founding = initial_state.load_origin(datadir), False
         else:
@@ -348,12 +348,20 @@ def _require_usable_socket_paths(config: ServerConfig) -> None:
             require_socket_path_usable(endpoint.path, "listen-client-urls")
 
 
-def _stored_token(datadir: DataDir) -> ClusterToken:
+def _stored_token(datadir: DataDir, given: str = "") -> ClusterToken:
     token = load_member_token(datadir)
     if token.former is not None:
         audit.log_event("token.rotate")
         log.warning(
             "token rotation is unfinished: the previous token is still accepted",
             extra={"remedy": "once all members have the new token, run `dqlite-py token forget`"},
+        )
+    # A secret has no colon, and ends the full form of a token. Parsing would cost a key derivation.
+    if given and given.rpartition(":")[2] not in (one.text for one in token.accepted_tokens):
+        log.warning(
+            "the given token is ignored, because the data directory has another; a rejoin with it would fail",
+            extra={
+                "remedy": "pass the token that `dqlite-py token` prints, or change that with `dqlite-py token rotate`"
+            },
         )
     return token

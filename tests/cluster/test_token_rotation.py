@@ -77,3 +77,14 @@ def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
         assert joins_with(cluster, newcomer, NEW)
         assert token(members[0])[1] == f"{NEW}\n"
         assert_writes_durable(writers.outcomes, writers.prefix, [member.client for member in members])
+
+
+def test_a_member_warns_if_it_is_given_another_token() -> None:
+    with Cluster(size=1) as cluster:
+        (member,) = cluster.start().members
+        stored, command = token(member)[1].strip(), list(member.command)
+        for given, warnings in ((stored, 0), (f"K10{'0' * 64}::server:{stored}", 0), (NEW, 1)):
+            member.terminate()
+            member.start(command=[*command, f"--token={given}"])
+            assert member.log().count(b"dqlite-py token rotate") == warnings
+        assert NEW.encode() not in member.log()
