@@ -11,6 +11,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down"
           description: Check its log and start it. If the machine is permanently lost, replace the member (docs/cluster-management.md). That requires a quorum; without one, see docs/disaster-recovery.md.
+      - alert: MemberUnreachable
+        expr: max by (job, Remote) (etcd_network_active_peers) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No server can reach the member {{ $labels.Remote }}"
+          description: Run `dqlite-py status --cluster` for its name and the remedy. In Kubernetes, look for a pending pod.
       - alert: NoLeader
         expr: etcd_server_has_leader == 0 unless on (job, instance) dqlite_read_replica_data_age_seconds
         for: 30s

@@ -5,7 +5,8 @@ image:
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
-  pullPolicy: IfNotPresent
+  # By default, Kubernetes pulls the tag latest at every start, and any other tag once.
+  pullPolicy: ""
   # The names of Secrets with credentials for the registry.
   pullSecrets: []
 
@@ -78,3 +79,17 @@ extraVolumeMounts: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+
+# Further labels of all pods, and annotations of the members' pods.
+podLabels: {}
+podAnnotations: {}
+
+# The members' service account, through which a cloud provider can grant access to a bucket.
+serviceAccount:
+  create: false
+  # The default is the StatefulSet's name if create is true, and otherwise the namespace's default.
+  name: ""
+  annotations: {}
+
+# Replaces the chart's name or alias in names and labels. Do not change it after the installation.
+nameOverride: ""

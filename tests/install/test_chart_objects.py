@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +14,9 @@ import pytest
 import yaml
 
 from dqlite_py.cli.main import main
-from harness import REPOSITORY
+from harness import REPOSITORY, released
 from tests.docs.pages import DOCS
-from tests.install.chart import CHART, helm_program, kubernetes, page_block
+from tests.install.chart import CHART, Kubernetes, helm_program, kubernetes, page_block
 from tests.install.kubelet import expand
 from tests.kit.requirements import NETWORK_NAMESPACES, program, require_program, requires
 
@@ -51,18 +53,23 @@ VALUES: dict[str, dict[str, Any]] = {
         "nodeSelector": {"disk": "ssd"},
         "tolerations": [{"key": "database", "operator": "Exists"}],
         "priorityClassName": "high",
+        "podLabels": {"azure.workload.identity/use": "true"},
+        "podAnnotations": {"example.org/note": "a: b"},
+        "serviceAccount": {"create": True, "annotations": {"eks.amazonaws.com/role-arn": "arn:aws:iam::1:role/a"}},
     },
     "reset": {"resetToMember": 0, "tls": {"extraNames": ["db.example.org"]}},
 }
 
 
-def template(values: dict[str, Any], name: str = "shop") -> subprocess.CompletedProcess[str]:
-    command = [str(helm_program()), "template", name, str(CHART), "--values=-"]
+def template(
+    values: dict[str, Any], name: str = "shop", *options: str, chart: Path = CHART
+) -> subprocess.CompletedProcess[str]:
+    command = [str(helm_program()), "template", name, str(chart), "--values=-", *options]
     return subprocess.run(command, input=json.dumps(IMAGE | values), capture_output=True, text=True, check=False)
 
 
-def rendered(values: dict[str, Any]) -> list[Any]:
-    done = template(values)
+def rendered(values: dict[str, Any], *options: str, chart: Path = CHART) -> list[Any]:
+    done = template(values, "shop", *options, chart=chart)
     assert done.returncode == 0, done.stderr
     return [one for one in yaml.safe_load_all(done.stdout) if one]
 
@@ -81,20 +88,25 @@ def resource_definition(kind: str) -> dict[str, Any]:
     return {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
 
 
-@pytest.mark.process
-def test_an_api_server_accepts_all_objects_without_a_warning(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
     requires(NETWORK_NAMESPACES, program("curl", "curl"), program("openssl", "openssl"))
-    with kubernetes(tmp_path) as (cluster, _):
-        definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-        for kind in ("ServiceMonitor", "PrometheusRule"):
-            cluster.api.request(definitions, "POST", resource_definition(kind))
-        cluster.shell("kubectl wait --for=condition=Established customresourcedefinitions --all")
-        cluster.shell("kubectl label namespace default pod-security.kubernetes.io/warn=restricted")
-        for values in VALUES.values():
-            objects = rendered(values)
-            (cluster.folder / "objects.yaml").write_text(yaml.safe_dump_all(objects))
-            options = "--dry-run=server --validate=strict --warnings-as-errors --output=name"
-            assert len(cluster.shell(f"kubectl create {options} --filename=objects.yaml").split()) == len(objects)
+    with kubernetes(tmp_path_factory.mktemp("kubernetes")) as (started, _):
+        yield started
+
+
+@pytest.mark.process
+def test_an_api_server_accepts_all_objects_without_a_warning(cluster: Kubernetes) -> None:
+    definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+    for kind in ("ServiceMonitor", "PrometheusRule"):
+        cluster.api.request(definitions, "POST", resource_definition(kind))
+    cluster.shell("kubectl wait --for=condition=Established customresourcedefinitions --all")
+    cluster.shell("kubectl label namespace default pod-security.kubernetes.io/warn=restricted")
+    for values in VALUES.values():
+        objects = rendered(values)
+        (cluster.folder / "objects.yaml").write_text(yaml.safe_dump_all(objects))
+        options = "--dry-run=server --validate=strict --warnings-as-errors --output=name"
+        assert len(cluster.shell(f"kubectl create {options} --filename=objects.yaml").split()) == len(objects)
 
 
 @pytest.mark.parametrize("name", VALUES)
@@ -115,6 +127,74 @@ def test_every_rendered_flag_is_valid_and_has_an_effect(
     assert capsys.readouterr().err == ""
 
 
+def parent_chart(folder: Path, *aliases: str, chart: Path = CHART) -> Path:
+    """Create a chart that has an optional dependency on ``chart`` for each alias."""
+    shutil.copytree(chart, folder / "charts/dqlite-py")
+    needed = [{"name": "dqlite-py", "version": "*", "alias": one, "condition": f"{one}.enabled"} for one in aliases]
+    about = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": needed}
+    (folder / "Chart.yaml").write_text(yaml.safe_dump(about))
+    (folder / "values.yaml").write_text(json.dumps(dict.fromkeys(aliases, IMAGE)))
+    return folder
+
+
+def test_each_enabled_alias_gets_objects_of_its_own(tmp_path: Path) -> None:
+    chart = parent_chart(tmp_path, "orders", "User_data", "unused")
+    objects = rendered({"orders": {"enabled": True}, "unused": {"enabled": False}}, chart=chart)
+    assert len({(one["kind"], one["metadata"]["name"]) for one in objects}) == len(objects)
+    first, second = (one["spec"]["selector"] for one in objects if one["kind"] == "StatefulSet")
+    assert first != second
+
+
+@pytest.mark.parametrize("name", ["default", "everything"])
+def test_every_object_names_its_namespace(name: str) -> None:
+    assert {one["metadata"]["namespace"] for one in rendered(VALUES[name], "--namespace=123")} == {"123"}
+
+
+def test_the_members_get_the_service_account_labels_and_annotations() -> None:
+    values = VALUES["everything"]
+    objects = rendered(values)
+    pod, account = only("StatefulSet", objects)["spec"]["template"], only("ServiceAccount", objects)["metadata"]
+    assert pod["spec"]["serviceAccountName"] == account["name"]
+    assert account["annotations"] == values["serviceAccount"]["annotations"]
+    assert pod["metadata"]["annotations"] == values["podAnnotations"]
+    assert values["podLabels"].items() < pod["metadata"]["labels"].items()
+    assert "imagePullPolicy" not in pod["spec"]["containers"][0]
+
+
+@pytest.mark.process
+def test_releases_of_the_first_chart_are_upgraded_in_place(cluster: Kubernetes) -> None:
+    archive = subprocess.check_output(["git", "archive", "--prefix=old/", released.FOURTH, "deploy"], cwd=REPOSITORY)
+    subprocess.run(["tar", "-x"], input=archive, cwd=cluster.folder, check=True)
+    parent_chart(cluster.folder / "first", "orders", chart=cluster.folder / "old/deploy/chart")
+    parent_chart(cluster.folder / "second", "orders")
+    parent_chart(cluster.folder / "third", "orders", "sessions")
+    cluster.shell("helm install plain old/deploy/chart --set image.repository=a; helm install parent ./first")
+    state = "kubectl get statefulsets,secrets plain-dqlite-py parent-dqlite-py -o 'jsonpath={..uid} {..data}'"
+    before = cluster.shell(state)
+    cluster.shell("helm upgrade plain deploy/chart --reuse-values; helm upgrade parent ./second")
+    cluster.shell("helm upgrade parent ./third; kubectl get statefulset parent-sessions")
+    assert cluster.shell(state) == before
+    cluster.shell("helm rollback plain 1 --no-hooks")
+    assert cluster.shell(state) == before
+
+
+@pytest.mark.process
+def test_a_rollback_keeps_a_changed_password(cluster: Kubernetes) -> None:
+    upgrade = "helm upgrade --install back deploy/chart --set image.repository=a"
+    cluster.shell(f"""{upgrade}; kubectl patch secret back-dqlite-py -p '{{"data": {{"root-password": "bmV3"}}}}'""")
+    for command in (upgrade, "helm rollback back 1 --no-hooks", f"helm uninstall back; {upgrade}"):
+        cluster.shell(command)
+        assert cluster.shell("kubectl get secret back-dqlite-py -o 'jsonpath={.data.root-password}'") == "bmV3"
+
+
+@pytest.mark.process
+def test_rendered_objects_can_be_applied_again_with_another_image(cluster: Kubernetes) -> None:
+    for tag in ("1", "2"):
+        values = {"image": {"repository": "a", "tag": tag}, "existingSecret": "a", "tls": {"existingSecret": "b"}}
+        (cluster.folder / "values.yaml").write_text(json.dumps(values))
+        cluster.shell(page_block("helm template"))
+
+
 def test_a_release_with_existing_secrets_renders_the_same_objects_each_time() -> None:
     assert rendered(VALUES["everything"]) == rendered(VALUES["everything"])
 
@@ -129,7 +209,9 @@ def test_the_alerts_are_those_of_the_manual_and_match_only_their_release(tmp_pat
     (job,) = (one["replacement"] for one in endpoint["relabelings"] if one["targetLabel"] == "job")
     (original,) = yaml.safe_load((REPOSITORY / "deploy" / "prometheus-alerts.yaml").read_text())["groups"]
     (group,) = rules["groups"]
-    assert [one | {"expr": ""} for one in group["rules"]] == [one | {"expr": ""} for one in original["rules"]]
+    *shared, own = group["rules"]
+    assert own["expr"] == f'absent(up{{job="{job}"}})'
+    assert [one | {"expr": ""} for one in shared] == [one | {"expr": ""} for one in original["rules"]]
     for rule in group["rules"]:
         # Any other word is a function, an operator, a label or a unit.
         metrics = re.findall(r"\b(?:up|[a-z]+_\w+)\b(?! ?\()(\{[^}]*\})?", rule["expr"])
@@ -149,6 +231,8 @@ def test_the_service_monitor_selects_only_the_service_with_the_metrics_port() ->
     ("values", "named"),
     [
         ({"image": {"repository": ""}}, "image.repository"),
+        ({"podLabels": {"app.kubernetes.io/component": "db"}}, "podLabels"),
+        ({"serviceAccount": {"annotations": {"a": "b"}}}, "serviceAccount.create"),
         ({"replicas": 0}, "replicas"),
         ({"replicas": 2}, "replicas"),
         ({"replicaCount": 5}, "replicaCount"),

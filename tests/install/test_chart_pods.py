@@ -142,7 +142,7 @@ def test_without_a_quorum_scaling_down_is_refused_and_one_member_recovers_the_cl
 
     release.write_values()
     release.cluster.shell(page_block("resetToMember=2"))
-    assert "scale-down" in release.cluster.shell("helm rollback dqlite-py", fails=True)  # it would reset again
+    assert "-trim-" in release.cluster.shell("helm rollback dqlite-py", fails=True)  # it would reset again
     assert release.members().keys() == names(3)
     assert release.sql(0, COUNT) == ["1"]
 

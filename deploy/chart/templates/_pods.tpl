@@ -30,7 +30,9 @@ priorityClassName: {{ quote . }}
 {{- $repository := required "set image.repository to the repository to which you pushed the image" .Values.image.repository -}}
 {{- /* A version may contain a plus sign, but a tag may not. */ -}}
 image: {{ printf "%s:%s" $repository (.Values.image.tag | default (replace "+" "-" .Chart.AppVersion)) | quote }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false

@@ -16,6 +16,7 @@ kind: Secret
 type: kubernetes.io/tls
 metadata:
   name: {{ $name }}-ca
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
@@ -29,6 +30,7 @@ kind: Secret
 type: kubernetes.io/tls
 metadata:
   name: {{ $name }}-tls
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
 data:
   ca.crt: {{ b64enc $ca.Cert }}
@@ -40,6 +42,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-ca
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
 data:
   ca.crt: {{ quote $ca.Cert }}

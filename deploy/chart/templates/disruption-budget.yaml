@@ -3,6 +3,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "dqlite-py.name" . }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

@@ -11,8 +11,10 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-members
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
   annotations:
+    dqlite-py/chart: {{ quote .Chart.Name }}
     helm.sh/hook: pre-install,pre-upgrade,pre-rollback
     helm.sh/hook-weight: "-1"
 data:

@@ -6,6 +6,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
   selector:
@@ -28,11 +29,17 @@ spec:
 {{- $_ := set . "expr" (replace "}{" "," $expr) }}
 {{- end }}
 {{- end }}
+{{- /* A pod without an address is no target, so ServerDown cannot report it. */}}
+{{- $texts := dict "summary" (printf "No member of %s is running" $job) "description" "Run `kubectl describe` on the StatefulSet and its pods for the cause." }}
+{{- $noMembers := dict "alert" "NoMembers" "expr" (printf "absent(up{%s})" $matcher) "for" "5m" "labels" (dict "severity" "critical") "annotations" $texts }}
+{{- $group := first $alerts.groups }}
+{{- $_ := set $group "rules" (append $group.rules $noMembers) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec: {{- toYaml $alerts | nindent 2 }}
 {{- end }}

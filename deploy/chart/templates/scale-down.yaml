@@ -10,16 +10,23 @@
 apiVersion: batch/v1
 kind: Job
 metadata:
+  {{- if $shrinks }}
   name: {{ $name }}-scale-down
+  {{- else }}
+  {{- /* `kubectl apply` creates a hook like any other object, and cannot change a Job's pod later. */}}
+  name: {{ $name }}-trim-{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 5 }}
+  {{- end }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-rollback{{ if $shrinks }},pre-upgrade{{ end }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 2
+  ttlSecondsAfterFinished: 3600
   template:
     metadata:
-      labels: {{- include "dqlite-py.labels" . | nindent 8 }}
+      labels: {{- merge (include "dqlite-py.podLabels" . | fromYaml) (include "dqlite-py.labels" . | fromYaml) | toYaml | nindent 8 }}
     spec:
       restartPolicy: Never
       {{- include "dqlite-py.podSettings" . | nindent 6 }}

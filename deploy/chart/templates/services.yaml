@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
 spec:
   selector: {{- include "dqlite-py.memberLabels" . | nindent 4 }}
@@ -14,6 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-members
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.memberLabels" . | nindent 4 }}
 spec:
   clusterIP: None

@@ -3,8 +3,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "dqlite-py.labels" . | nindent 4 }}
   annotations:
+    dqlite-py/chart: {{ quote .Chart.Name }}
     dqlite-py/members: {{ int .Values.replicas | quote }} # unlike spec.replicas, only Helm changes it
 spec:
   serviceName: {{ $name }}-members
@@ -21,8 +23,14 @@ spec:
     matchLabels: {{- include "dqlite-py.memberLabels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "dqlite-py.memberLabels" . | nindent 8 }}
+      labels: {{- merge (include "dqlite-py.podLabels" . | fromYaml) (include "dqlite-py.memberLabels" . | fromYaml) | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
+      {{- with include "dqlite-py.serviceAccountName" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       {{- include "dqlite-py.podSettings" . | nindent 6 }}
       {{- $members := dict "matchLabels" (include "dqlite-py.memberLabels" . | fromYaml) }}
       {{- $otherNode := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $members }}
