@@ -43,7 +43,7 @@ helm package deploy/chart --version "$chart_version" --app-version "$tag" --dest
 echo "Building the image dqlite-py:$tag" >&2
 image=image-$(uname -m)
 # shellcheck disable=SC2086 # these are words
-$podman build --quiet --tag "dqlite-py:$tag" --file deploy/Containerfile ${IMAGE_OPTIONS-} "$scratch/wheel"
+$podman build --quiet --no-cache --tag "dqlite-py:$tag" --file deploy/Containerfile ${IMAGE_OPTIONS-} "$scratch/wheel"
 $podman save --quiet --format oci-archive --output "$built/dqlite-py-$version-$image.tar" "dqlite-py:$tag"
 bill_of_materials "oci-archive:$built/dqlite-py-$version-$image.tar" "$image"
 

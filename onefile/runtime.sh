@@ -10,12 +10,15 @@ here=$(dirname "$0")
 say() { echo "$*" >&2; }
 fail() { say "$*" && exit 1; }
 
-groups='runtime regexp s3 encryption' debian="base-files python3 libstdc++6" missing=
+groups=$(sed -n 's/^--requirement \(.*\)[.]txt$/\1/p' dqlite_py/requirements/all.txt)
+debian="base-files python3 libstdc++6" missing=
 case $machine in
     x86_64 | amd64) machine=x86_64 architecture=amd64 loader=ld-linux-x86-64.so.2 ;;
     aarch64 | arm64) machine=aarch64 architecture=arm64 loader=ld-linux-aarch64.so.1 ;;
     armv7*)
-        machine=armv7l architecture=armhf loader=ld-linux-armhf.so.3 groups='runtime s3'
+        machine=armv7l architecture=armhf loader=ld-linux-armhf.so.3
+        # These features have no wheels for this architecture, and no substitute.
+        groups=$(echo "$groups" | grep -v -x -E 'encryption|postgresql|regexp')
         # PyPI has no wheels of these for this architecture. Debian has the first five,
         # google-crc32c is built as pure Python, and the last two are optional.
         missing='cffi|lz4|msgpack|pycparser|pyyaml|google-crc32c|deflate|uvloop'
@@ -41,19 +44,28 @@ trap 'rm -rf "$scratch"' EXIT
 trap 'exit 1' HUP INT TERM
 apt=$scratch/apt
 
-# Run apt-get for the target architecture, as on a system with no packages installed.
+# Run apt-get for the target architecture, as on a system with no packages installed. This machine's
+# preferences must not hold back a security update.
 apt() {
     apt-get -qq -o APT::Architecture="$architecture" -o APT::Architectures::="$architecture" \
         -o Dir::State="$apt" -o Dir::State::status="$apt/status" -o Dir::Cache="$apt" \
         -o Dir::Etc::sourcelist="$apt/sources" -o Dir::Etc::sourceparts=- \
+        -o Dir::Etc::preferences=/dev/null -o Dir::Etc::preferencesparts=/dev/null -o APT::Default-Release= \
         -o APT::Sandbox::User="$(id -un)" "$@" >&2
 }
 
 say "1/4: downloading Python for $machine"
 mkdir -p "$apt/lists/partial" "$apt/archives/partial" "$root/bin" "$root/lib"
 : >"$apt/status"
-echo "deb [signed-by=$keys] ${DEBIAN_MIRROR:-http://deb.debian.org/debian} $release main" >"$apt/sources"
-apt update
+mirror=${DEBIAN_MIRROR:-http://deb.debian.org/debian}
+cat >"$apt/sources" <<EOF
+deb [signed-by=$keys] $mirror $release main
+deb [signed-by=$keys] $mirror $release-updates main
+deb [signed-by=$keys] ${DEBIAN_SECURITY_MIRROR:-http://deb.debian.org/debian-security} $release-security main
+EOF
+# By default, apt only warns of an unreachable source, and the build would lack its fixes.
+apt update --error-on=any ||
+    fail "cannot read Debian's archive and its security updates; check DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR"
 # shellcheck disable=SC2086 # these are words
 apt install --yes --download-only --no-install-recommends $debian
 for package in "$apt"/archives/*.deb; do dpkg-deb --extract "$package" "$scratch/system"; done
@@ -106,9 +118,10 @@ if [ -n "$missing" ]; then
     rm "$packages"/*.dist-info/direct_url.json # it names a path of this machine
 fi
 
-# Remove what no command uses: AWS services other than S3, GUI modules, compilers and Python's
-# tests.
-find "$packages/botocore/data" -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} +
+# Remove what no command uses: GUI modules, compilers, Python's tests, and AWS services other than S3
+# and those that provide credentials.
+find "$packages/botocore/data" -mindepth 1 -maxdepth 1 -type d \
+    ! -name s3 ! -name sts ! -name sso ! -name sso-oidc ! -name signin -exec rm -r {} +
 rm -rf "${packages:?}/bin" "$packages/boto3/data" "$packages/apsw/tests" "$packages/apsw/sqlite_extra_binaries"
 for name in test idlelib tkinter turtledemo lib2to3 ensurepip; do rm -rf "$root/lib/python$version/$name"; done
 # Package managers change timestamps, so Python must not compare them: it would rewrite the bytecode.

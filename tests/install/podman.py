@@ -15,7 +15,7 @@ from pathlib import Path
 
 from harness import REPOSITORY
 from harness.toolchains import BUILD_TIMEOUT_S, NotBuilt, cache
-from tests.install.roots import wheel_of_checkout, wheels
+from tests.install.roots import all_wheels, wheel_of_checkout
 from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, ROOT_USER, Requirement, program, requires
 
 # The release of Debian that has the tests' version of Python, for which the wheels were downloaded.
@@ -108,21 +108,23 @@ class Podman:
         path = "--change=ENV=PATH=/usr/bin:/usr/sbin"
         self.output("import", path, str(base_archive()), BASE_IMAGE, timeout_s=BUILD_TIMEOUT_S)
 
-    def build_options(self) -> list[str]:
+    def build_options(self, apt_sources: str = "") -> list[str]:
         """Return the options of a build on ``BASE_IMAGE`` that has no network, and installs the pinned wheels."""
         settings = self._folder / "pip.conf"
         settings.write_text("[global]\nno-index = true\nfind-links = /mnt\n")
+        (self._folder / "sources.list").write_text(apt_sources)
         return [
+            f"--volume={self._folder}/sources.list:/etc/apt/sources.list:ro",
             *("--pull=never", "--network=none", *LIMITS, f"--build-arg=PYTHON={BASE_IMAGE}"),
-            *(f"--volume={wheels()}:/mnt:ro", f"--volume={settings}:/etc/pip.conf:ro"),
+            *(f"--volume={all_wheels()}:/mnt:ro", f"--volume={settings}:/etc/pip.conf:ro"),
         ]
 
-    def build_image(self) -> None:
+    def build_image(self, apt_sources: str = "") -> None:
         """Build ``IMAGE`` from this checkout."""
         context = self._folder / "context"
-        wheel_of_checkout(wheels(), context)
+        wheel_of_checkout(all_wheels(), context)
         what = f"--tag={IMAGE}", f"--file={REPOSITORY}/deploy/Containerfile", str(context)
-        self.output("build", *self.build_options(), *what, timeout_s=BUILD_TIMEOUT_S)
+        self.output("build", *self.build_options(apt_sources), *what, timeout_s=BUILD_TIMEOUT_S)
 
 
 @contextmanager

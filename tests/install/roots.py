@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from deploy import pin_requirements
 from harness import REPOSITORY
 from harness.systemd import cgroups
 from harness.systemd.machine import LINKS, SYSTEMD, SystemdMachine, booted
@@ -46,6 +47,11 @@ def wheels() -> Path:
     The machines cannot reach a registry. Raises NotBuilt if this one cannot either.
     """
     return _downloaded("build", "runtime", "s3", "encryption")
+
+
+def all_wheels() -> Path:
+    """Return a directory with the pinned packages of all features. Raises NotBuilt."""
+    return _downloaded(*pin_requirements.groups())
 
 
 def build_tools() -> Path:

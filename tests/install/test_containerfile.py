@@ -77,7 +77,6 @@ def test_the_default_command_keeps_its_data_on_the_volume_as_its_own_user(hosts:
     assert hosts.sql(1, "SELECT n FROM t") == ["42"]
     volume = Path(hosts.podman.output("volume", "inspect", "--format={{.Mountpoint}}", "n1").strip())
     assert {path.stat().st_uid for path in volume.rglob("*")} == {USER_ID}
-    hosts.podman.output("exec", "n1", "python3", "-c", "import boto3, pyrage")
 
 
 def test_three_unprivileged_containers_with_a_read_only_root_form_a_cluster(hosts: Hosts) -> None:

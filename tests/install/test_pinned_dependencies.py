@@ -12,10 +12,11 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from deploy.pin_requirements import PINS, groups
+from deploy.pin_requirements import PINS, all_requirements, features, groups
 from dqlite_py.cli.installer.dependencies import EXTRAS
 from harness import REPOSITORY
 from harness.systemd.machine import booted
+from tests.install.features import Build
 from tests.install.roots import SYSTEMD_MACHINES, wheel_of_checkout, wheels
 from tests.kit.requirements import requires
 
@@ -36,6 +37,12 @@ def test_the_pins_satisfy_pyproject(group: str) -> None:
         version = versions.get(canonicalize_name(requirement.name))
         assert version, f"{requirement} is not pinned: run `make pins`"
         assert version in requirement.specifier, f"{requirement} is not met: run `make pins`"
+
+
+def test_the_builds_install_and_test_every_listed_feature() -> None:
+    assert (PINS / "all.txt").read_text() == all_requirements(), "run `make pins`"
+    assert {extra.group for extra in EXTRAS} <= {*features()}
+    assert all(hasattr(Build, f"use_{feature}") for feature in features())
 
 
 def test_the_groups_agree_on_shared_packages() -> None:
