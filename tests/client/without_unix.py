@@ -100,7 +100,8 @@ def main(address: str, *files: str) -> None:
             driver.connect(url, cafile=files[3])
         except driver.OperationalError as error:
             print(error)
-    assert [name for name in sys.modules if name.startswith("dqlite_py.system")] == []
+    imported = {name.removeprefix("dqlite_py.system.") for name in sys.modules if name.startswith("dqlite_py.system.")}
+    assert imported == ({"tls", "tls.trust", "tls.pem", "tls.der", "memory_file"} if files else set())
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ NIGHTLY_ONLY: Final = (
 """Prefixes of the ids of the long tests that the release check leaves to ``make nightly``."""
 
 REQUIRED_FOR_RELEASE: Final = (
+    "tests/install/test_builds.py::test_every_feature_works",
     "tests/install/test_containerfile.py::test_three_unprivileged_containers_",
     "tests/install/test_package.py",
     "tests/install/test_real_k3s.py::test_a_released_cluster_is_upgraded_in_place[0.4.0-",
