@@ -9,7 +9,8 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.layout import Layout, known_services, read_record
 from dqlite_py.errors import DqliteError
-from dqlite_py.status.findings import CONNECTION_REFUSED_REASON, ClusterView, UnreachableServer
+from dqlite_py.status.findings import ClusterView, UnreachableServer
+from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
 
 
 def with_dismissals(view: ClusterView) -> ClusterView:

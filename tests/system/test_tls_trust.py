@@ -108,6 +108,6 @@ def never_verifies(scope: ast.stmt) -> bool:
 def test_one_function_makes_every_verifying_client_context() -> None:
     assert sorted(makers_of_verifying_contexts()) == [
         "client_context",  # its own context only delegates to the current one, which `verifying_context` makes
-        "tls_client_hello",  # it reads no response
+        "greeting_for",  # it only produces a ClientHello
         "verifying_context",
     ]
