@@ -64,7 +64,6 @@ nav:
   - Getting started:
       - getting-started.md
       - installation.md
-      - packages.md
       - containers.md
       - comparison.md
   - Kubernetes guides:
@@ -111,7 +110,6 @@ nav:
           - tls.md
           - authentication.md
           - audit-log.md
-          - firewalls-and-selinux.md
   - Reference:
       - cli.md
       - configuration.md

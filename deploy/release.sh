@@ -1,5 +1,5 @@
 #!/bin/sh
-# Build all files of a release into FOLDER; docs/packages.md lists them. FOLDER changes only after
+# Build all files of a release into FOLDER; deploy/README.md lists them. FOLDER changes only after
 # everything was built. Usage, from the root of a checkout: `sh deploy/release.sh PYTHON FOLDER MACHINE...`.
 # PODMAN is the command that runs podman, and IMAGE_OPTIONS are added to its `build`.
 set -eu
@@ -11,7 +11,7 @@ for tool in go helm "${podman%% *}" syft; do
     command -v "$tool" >/dev/null || missing="${missing-} $tool"
 done
 if [ -n "${missing-}" ]; then
-    echo "cannot build a release without these programs:$missing; see docs/packages.md" >&2
+    echo "cannot build a release without these programs:$missing; see docs/installation.md" >&2
     exit 1
 fi
 

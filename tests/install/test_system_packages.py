@@ -34,18 +34,18 @@ SAVED_FILES = "cd /etc/dqlite-py && sha256sum flags environment token ca.* clien
 
 @dataclass(frozen=True)
 class PackageTool:
-    """dpkg or rpm, run with the commands of docs/packages.md."""
+    """dpkg or rpm, run with the commands of docs/installation.md."""
 
     kind: Format
     name: str
 
     def command(self, heading: str) -> str:
-        (block,) = (one for one in code_blocks(DOCS / "packages.md", heading) if one.text.startswith(self.name))
+        (block,) = (one for one in code_blocks(DOCS / "installation.md", heading) if one.text.startswith(self.name))
         return block.text
 
     def try_install(self, machine: SystemdMachine, package: Path) -> subprocess.CompletedProcess[str]:
         path = Path(copy_package(machine, package))
-        done = machine.run(f"cd {path.parent} && {self.command('Install')}")
+        done = machine.run(f"cd {path.parent} && {self.command('Install a package')}")
         machine.check_output(f"rm {path}")
         return done
 
@@ -55,7 +55,7 @@ class PackageTool:
         assert done.returncode == 0 and "scriptlet failed" not in done.stderr, f"{done}{machine.logs()}"
 
     def remove(self, machine: SystemdMachine) -> None:
-        machine.check_output(self.command("Remove"))
+        machine.check_output(self.command("Remove the package"))
 
     def changed_files(self, machine: SystemdMachine) -> str:
         return machine.check_output(f"{self.name} --verify dqlite-py")
@@ -130,7 +130,7 @@ def test_an_upgrade_that_a_power_loss_interrupts_can_be_repeated(tool: PackageTo
     tool.install(machine, first)
     machine.check_output(f"dqlite-py service install --cluster-init {SETTINGS}")
     insert(machine, 1)
-    machine.serve(f"cd {Path(copy_package(machine, second)).parent} && {tool.command('Install')}")
+    machine.serve(f"cd {Path(copy_package(machine, second)).parent} && {tool.command('Install a package')}")
     packages = machine.path / "usr.upper/lib/dqlite-py/lib/python3/dist-packages"
     eventually(lambda: any(packages.glob(f"dqlite_py-{NEXT_VERSION}*")), "half of the files are unpacked", 600.0)
     machine.reboot()
