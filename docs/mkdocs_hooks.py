@@ -22,7 +22,13 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 API_PAGE = "python-api.md"
 DECISIONS_INDEX = "decisions/index.md"
 # The files outside docs/ that are part of the site, and their names there.
-ROOT_PAGES = {"README.md": "index.md", "SECURITY.md": "security.md", "CHANGELOG.md": "changelog.md"}
+ADDED_FILES = {
+    "README.md": "index.md",
+    "SECURITY.md": "security.md",
+    "CHANGELOG.md": "changelog.md",
+    "deploy/prometheus-alerts.yaml": "prometheus-alerts.yaml",
+    "deploy/grafana-dashboard.json": "grafana-dashboard.json",
+}
 FENCE_OR_LINK = re.compile(
     r"^```(?P<language>\w*)[^\n]*\n(?P<code>.*?)^```$"
     r"|(?P<image>!?)\[(?P<text>(?:`[^`\n]*`|[^\[\]`\n])*)\]\((?P<path>[^)#\s:]+)(?P<anchor>#[^)\s]*)?\)",
@@ -46,6 +52,7 @@ def on_config(config: MkDocsConfig) -> None:
     """Use GitHub's anchors, and load the script for offline search before the theme's own."""
     config.mdx_configs["toc"]["slugify"] = _github_anchor
     config.extra["polyfills"] = [SEARCH_SCRIPT]
+    config.theme.static_templates.discard("404.html")  # its links are absolute, so they need a web server
 
 
 def _github_anchor(heading: str, separator: str) -> str:
@@ -53,8 +60,8 @@ def _github_anchor(heading: str, separator: str) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Add the pages from the repository's root, and a list of the design decisions."""
-    for source, name in ROOT_PAGES.items():
+    """Add the files from outside docs/, and a list of the design decisions."""
+    for source, name in ADDED_FILES.items():
         files.append(File.generated(config, name, abs_src_path=str(REPOSITORY / source)))
     lines = ["# Design decisions", ""]
     for decision in sorted((REPOSITORY / "docs" / "decisions").glob("*.md")):
@@ -80,12 +87,12 @@ def _site_link(link: re.Match[str], page_name: str) -> str:
     The site cannot link to other files of the repository, so it shows their paths instead.
     """
     page_directory = posixpath.dirname(page_name)
-    source_directory = "" if page_name in ROOT_PAGES.values() else posixpath.join("docs", page_directory)
+    source_directory = "" if page_name in ADDED_FILES.values() else posixpath.join("docs", page_directory)
     target = posixpath.normpath(posixpath.join(source_directory, link["path"]))
     if target == "docs/decisions":
         name = DECISIONS_INDEX
-    elif target in ROOT_PAGES or target.startswith("docs/"):
-        name = ROOT_PAGES.get(target, target.removeprefix("docs/"))
+    elif target in ADDED_FILES or target.startswith("docs/"):
+        name = ADDED_FILES.get(target, target.removeprefix("docs/"))
     else:
         if not (REPOSITORY / target).exists():
             log.warning("%s links to %s, which does not exist", page_name, target)

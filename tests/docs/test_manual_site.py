@@ -12,6 +12,8 @@ import pytest
 
 import dqlite_py
 from harness import REPOSITORY
+from tests.docs.pages import DOCS
+from tests.docs.site_links import broken_links
 from tests.kit.requirements import require_module, require_program, requires
 from tests.status.chromium import CHROMIUM, Chromium
 
@@ -59,12 +61,31 @@ def first_results(site: Path, node: str) -> dict[str, str]:
 def test_the_site_is_complete_self_contained_and_searchable(site: Path) -> None:
     """This is one test, because parallel test processes would each build the site."""
     assert remote_resources(site) == set()
+    assert broken_links(site) == []
     assert [page.name for page in site.rglob("*.html") if "```" in page.read_text()] == []
     reference = (site / "python-api.html").read_text()
     assert 'id="dqlite_py.client.Connection.execute"' in reference
     names = [name for name in dqlite_py.__all__ if not name.startswith("SQLITE_")]
     assert [name for name in names if not re.search(rf"\b{name}\b", reference)] == []
     assert first_results(site, require_program("node", "nodejs")) == PAGE_BY_TERM
+
+
+def test_the_link_check_accepts_only_the_site_and_public_hosts(tmp_path: Path) -> None:
+    valid = ["#", "#top", "a%20page.html#top", "../plot.png", "https://etcd.io/docs#faq"]
+    missing = ["#bottom", "other.html", "a%20page.html#bottom", "..", "/plot.png", "../../outside.html"]
+    private = ["http://localhost:2381", "http://10.0.0.1", "https://mirror.internal", "file:///plot.png"]
+    site = tmp_path / "site"
+    (site / "guides").mkdir(parents=True)
+    (site / "plot.png").touch()
+    (tmp_path / "outside.html").touch()
+    links = "".join(f'<a href="{link}"></a>' for link in valid + missing + private)
+    (site / "guides" / "a page.html").write_text(f'<img id="top" src="lost.png">{links}')
+    assert {link for _, link in broken_links(site)} == {"lost.png", *missing, *private}
+
+
+def test_only_the_architecture_page_refers_to_design_notes() -> None:
+    """The site omits the design notes, so a rule that users need belongs in the manual."""
+    assert [page.name for page in DOCS.glob("*.md") if "DESIGN.md" in page.read_text()] == ["architecture.md"]
 
 
 @pytest.mark.long
