@@ -53,7 +53,7 @@ class MajorityConfig:
         count = len(self.ids)
         if not count:
             return INFINITE_INDEX
-        indexes = sorted(acked.get(voter, 0) for voter in self.ids)
+        indexes = sorted([acked.get(voter, 0) for voter in self.ids])
         return indexes[count - (count // 2 + 1)]
 
     def vote_result(self, votes: Mapping[int, bool]) -> VoteResult:
