@@ -41,7 +41,7 @@ def write_plot(results: Result, path: Path) -> str:
         f" and a compaction every {results['plan']['compaction_seconds']} s."
     )
     figure.supxlabel(f"\n{note}", fontsize=9, color=GREY)
-    figure.savefig(path, dpi=150)
+    figure.savefig(path, dpi=150, bbox_inches="tight", pad_inches=0.2)
     return path.name
 
 

@@ -25,8 +25,8 @@ IDLE: Final = (
 )
 RATES: Final = (Metric("creates_1", "1 writer", "creates/s", 0), Metric("creates_16", "16 writers", "creates/s", 0))
 OUTAGES: Final = (
-    Metric("pause_s", "Pause when the leader fails", "s", 1),
-    Metric("power_cut_s", "Recovery from a power cut", "s", 0),
+    Metric("pause_s", "Pause when the leader fails", "seconds", 1),
+    Metric("power_cut_s", "Recovery from a power cut", "seconds", 0),
 )
 DETAILS: Final = (
     Metric("k3s_cpu_percent", "Idle CPU time of the k3s process", "% of a core", 1),

@@ -104,10 +104,10 @@ def test_failed_or_undelayed_creates_give_no_rate(
 def test_the_table_pairs_rounds_and_shows_missing_ones() -> None:
     assert report.table(ROUNDS, report.OUTAGES)[2:] == [
         (
-            "| Pause when the leader fails, s | 2.5 (2.0 to 3.0), in 2 of 3 rounds | 5.0 (4.0 to 10.0)"
+            "| Pause when the leader fails, seconds | 2.5 (2.0 to 3.0), in 2 of 3 rounds | 5.0 (4.0 to 10.0)"
             " | 0.40 (0.30 to 0.50) |"
         ),
-        "| Recovery from a power cut, s | 20, in 1 of 3 rounds | not measured | - |",
+        "| Recovery from a power cut, seconds | 20, in 1 of 3 rounds | not measured | - |",
     ]
 
 
@@ -155,7 +155,7 @@ def test_rounds_alternate_and_continue_after_a_failure(
     assert switched_off == ["dqlite", "etcd", "etcd", "dqlite", "dqlite", "etcd"]
     text = capsys.readouterr().out
     assert "a compaction every 45 s" in text
-    assert "| Recovery from a power cut, s | 17 | 17 | 1.00 |" in text.partition("Slow disk with 7 ms")[2]
+    assert "| Recovery from a power cut, seconds | 17 | 17 | 1.00 |" in text.partition("Slow disk with 7 ms")[2]
     assert "- round 1, dqlite: CannotMeasure: no leader" in text
 
 
