@@ -123,7 +123,6 @@ nav:
       - metrics.md
       - limits.md
       - performance.md
-      - soak-test.md
       - compatibility.md
       - older-releases.md
       - changelog.md

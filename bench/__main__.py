@@ -639,6 +639,15 @@ def add_fast_path_arguments(subparser: argparse.ArgumentParser, results: Path) -
     subparser.add_argument("--out", type=Path, default=results)
 
 
+def add_links_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_links)
+    subparser.add_argument("--members", default="3,1,5,7", help="cluster sizes, comma-separated")
+    subparser.add_argument("--round-trips", default="1,10,50,100", help="round-trip times in ms, comma-separated")
+    subparser.add_argument("--rounds", type=positive_integer, default=3)
+    subparser.add_argument("--seconds", type=positive_number, default=1.0, help="duration of each load")
+    subparser.add_argument("--out", type=Path, default=results)
+
+
 def build_parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     commands = top.add_subparsers(required=True)
@@ -668,13 +677,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--out", type=Path, default=results)
     add_overload_arguments(commands.add_parser("overload", help="send more puts than a cluster can execute"))
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
-    subparser = commands.add_parser("links", help="measure puts by round-trip time and cluster size")
-    subparser.set_defaults(command=run_links)
-    subparser.add_argument("--members", default="3,1,5,7", help="cluster sizes, comma-separated")
-    subparser.add_argument("--round-trips", default="1,10,50,100", help="round-trip times in ms, comma-separated")
-    subparser.add_argument("--rounds", type=positive_integer, default=3)
-    subparser.add_argument("--seconds", type=positive_number, default=1.0, help="duration of each load")
-    subparser.add_argument("--out", type=Path, default=results)
+    add_links_arguments(commands.add_parser("links", help="measure puts by round-trip time and cluster size"), results)
     add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     subparser = commands.add_parser("report", help="regenerate a report from its JSON results")
     subparser.set_defaults(command=run_report)
