@@ -238,8 +238,9 @@ def markdown(results: dict[str, Any]) -> str:
     )
     if "others_percent" in results:
         note += f" Other processes took {results['others_percent']} % of the CPU time."
+    subject = f"compared with dqlite {results['dqlite_version']}" if "dqlite_version" in results else "workloads"
     lines = [
-        f"# SQL compared with dqlite {results.get('dqlite_version', '(not started)')}, {results['when']}",
+        f"# SQL {subject}, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.",
         note,
