@@ -242,14 +242,15 @@ class StatementSupervisor:
             self.renew_allowance()
         applied_bytes = None
         # If another thread changes the state concurrently, the last writer corrects the limit.
-        while (wanted_bytes := self._wanted_limit_bytes()) != applied_bytes:
+        while True:
+            wanted_bytes = 0
+            if self.running and not self._preempting:
+                reserve_bytes = self.budget_bytes // 4 if self._reserving else 0
+                wanted_bytes = self._hard_limit_bytes + self._allowance_bytes + reserve_bytes
+            if wanted_bytes == applied_bytes:
+                return
             apsw.hard_heap_limit(wanted_bytes)
             applied_bytes = wanted_bytes
-
-    def _wanted_limit_bytes(self) -> int:
-        if not self.running or self._preempting:
-            return 0
-        return self._hard_limit_bytes + self._allowance_bytes + (self.budget_bytes // 4 if self._reserving else 0)
 
     def retry_on_oom(self, operation: Callable[[], T]) -> T:
         """Run an internal operation, and retry it if user statements have exhausted SQLite's heap.
