@@ -250,14 +250,9 @@ class Http1Protocol(asyncio.Protocol):
     async def _wait_for_tenant_share(self, share: TenantLoopShare) -> None:
         """Delay an SQL request if SQL clients have used up their time in this event loop iteration.
 
-        SQL requests are delayed only while non-SQL clients are active. A request from a non-SQL
-        client is never delayed: this method only records its time, to know that such clients are
-        active.
+        SQL requests are delayed only while non-SQL clients are active. Other requests are never delayed.
         """
-        now_s = asyncio.get_running_loop().time()
-        if self.client.tenant is None:
-            share.last_non_tenant_request_s = now_s
-        elif share.must_yield_to_non_sql_clients(now_s):
+        if self.client.tenant is not None and share.must_yield_to_non_sql_clients(asyncio.get_running_loop().time()):
             await share.admit(self.client.tenant, _REQUEST_COST_S)
 
     async def _try_fast_path(self) -> FastPathExchange | None:
@@ -358,6 +353,8 @@ class Http1Protocol(asyncio.Protocol):
         path = exchange.request.path
         if self.client.tenant is None and path.startswith(self.tenant_paths):
             self.client.set_tenant(UNIDENTIFIED_TENANT)
+        if self.client.tenant is None and self.tenant_share is not None:
+            self.tenant_share.last_non_tenant_request_s = asyncio.get_running_loop().time()
         try:
             await self._handler(exchange.request, exchange)
             if not exchange.status:

@@ -151,7 +151,8 @@ class H2Protocol(asyncio.Protocol):
                 if self.process_input():
                     self._pause_reading()
                     self._connections.scheduler.enqueue(self)
-            self._tenant_share.last_non_tenant_request_s = self._last_received_s
+            if self.client.tenant is None and self.connection.last_stream_id:  # not just a new SQL connection
+                self._tenant_share.last_non_tenant_request_s = self._last_received_s
 
     def _received_from_tenant(self, tenant: str, data: bytes) -> None:
         """Process bytes from a tenant (an SQL client) now, or in a later event loop iteration.

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextvars import copy_context
+
+import pytest
 
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.connections import CloseReason, ConnectionLimits, ConnectionRegistry
+from dqlite_py.http.grpc.service import GrpcMethod, MethodKind
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
+from dqlite_py.sql.admission import mark_connection_as_sql_client
+from tests.http.grpc_harness import PortHarness, serving
 from tests.http.h2_site import Site, acks
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.simulation.loop import run_virtual
@@ -112,3 +118,20 @@ def test_requests_of_tenants_wait_when_their_share_of_the_iteration_is_spent() -
         assert acks(sql) == 1
 
     run_virtual(scene)
+
+
+@pytest.mark.parametrize("is_sql", [True, False])
+def test_only_a_request_that_is_not_sql_makes_tenants_yield(is_sql: bool) -> None:
+    def handle(request: bytes, _call: object) -> Awaitable[bytes]:
+        if is_sql:
+            mark_connection_as_sql_client(None, "shop")
+        return asyncio.sleep(0, request)
+
+    async def scene(site: PortHarness) -> None:
+        peer, now_s = await site.connect(), asyncio.get_running_loop().time()
+        assert isinstance(protocol := peer.transport.protocol, H2Protocol)
+        assert not protocol._tenant_share.must_yield_to_non_sql_clients(now_s)
+        await peer.call("/t.T/Call", h2.message(b""))
+        assert protocol._tenant_share.must_yield_to_non_sql_clients(now_s) != is_sql
+
+    serving(scene, GrpcMethod("/t.T/Call", MethodKind.UNARY, bytes, handle))
