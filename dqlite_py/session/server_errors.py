@@ -64,7 +64,7 @@ def oversized_request_error(size_bytes: int, max_bytes: int) -> exceptions.DataE
 def _too_large_error(detail: str) -> exceptions.DataError:
     return exceptions.DataError(
         f"the statement and its parameters are too large ({detail}). "
-        "Write large values with blobopen(), or raise --max-request-bytes on the servers",
+        "Raise --max-request-bytes on the servers or, to store a large value, use blobopen()",
         *exceptions.TOOBIG_CODE_AND_NAME,
     )
 
