@@ -7,13 +7,12 @@ from typing import Any, Final
 
 from django.db.backends.sqlite3 import operations
 
+from dqlite_py.sqltext import fold_case
+
 # The limit for the values of one statement. By default, servers accept requests of 1.5 MiB.
 _MAX_VALUES_BYTES: Final = 512 << 10
-_REFERRING: Final = """
-    WITH RECURSIVE found(name) AS (
-        SELECT %s UNION SELECT t.name FROM found, sqlite_master t, pragma_foreign_key_list(t.name) k
-        WHERE t.type = 'table' AND k."table" = found.name COLLATE NOCASE
-    ) SELECT name FROM found"""
+_FOREIGN_KEYS: Final = """
+    SELECT t.name, k."table" FROM sqlite_master t, pragma_foreign_key_list(t.name) k WHERE t.type = 'table'"""
 
 
 class DatabaseOperations(operations.DatabaseOperations):
@@ -43,10 +42,25 @@ class DatabaseOperations(operations.DatabaseOperations):
         with self.connection.wrap_database_errors:
             self.connection.connection.executescript("\n".join(sql_list))
 
-    def _references_graph(self, table_name: str) -> list[str]:
-        """Return a table and all tables that refer to it, directly or indirectly."""
+    def sql_flush(
+        self, style: Any, tables: Sequence[str], *, reset_sequences: bool = False, allow_cascade: bool = False
+    ) -> list[str]:
+        """Return the statements that empty ``tables``. A cascade reads the foreign keys once, and needs no REGEXP."""
+        if tables and allow_cascade:
+            tables = self._with_referring_tables(tables)
+        return list(super().sql_flush(style, tables, reset_sequences=reset_sequences))
+
+    def _with_referring_tables(self, tables: Sequence[str]) -> list[str]:
+        """Return these tables and all tables that refer to them, directly or indirectly."""
+        children: dict[str, list[str]] = {}
         with self.connection.cursor() as cursor:
-            return [name for (name,) in cursor.execute(_REFERRING, (table_name,))]
+            for child, parent in cursor.execute(_FOREIGN_KEYS):
+                children.setdefault(fold_case(parent), []).append(child)
+        found, pending = set[str](), list(tables)
+        while pending:
+            found.add(table := pending.pop())
+            pending += children.pop(fold_case(table), ())
+        return sorted(found)
 
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
         """Return parameters as SQL literals for the query log, without contacting a server."""

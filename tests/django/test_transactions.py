@@ -12,6 +12,7 @@ from tests.kit.requirements import require_module
 require_module("django")
 
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402
+from django.core.management.color import no_style  # noqa: E402
 from django.db import IntegrityError, OperationalError, connections, transaction  # noqa: E402
 from django.db.utils import ConnectionHandler  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
@@ -139,6 +140,16 @@ def test_an_immediate_block_takes_the_write_lock_at_its_first_statement(shop, mo
             put(other, "chair")
         put(shop, "desk")
     assert (queries[0]["sql"], names(other)) == ("BEGIN IMMEDIATE", ["desk", "lamp"])
+
+
+def test_a_cascading_flush_finds_all_referring_tables_with_one_query(shop):
+    with transaction.atomic(), shop.cursor() as cursor:
+        for table in ("part (a REFERENCES ITEM, b REFERENCES screw)", "screw (a REFERENCES part)", "unrelated (a)"):
+            cursor.execute(f"CREATE TABLE {table}")
+        with CaptureQueriesContext(shop) as queries:
+            statements = shop.ops.sql_flush(no_style(), ["item"], allow_cascade=True)
+        transaction.set_rollback(True)
+    assert (statements, len(queries)) == ([f'DELETE FROM "{name}";' for name in ("item", "part", "screw")], 1)
 
 
 def test_read_only_blocks_keep_their_snapshot_and_do_not_block_writers(shop: Any) -> None:
