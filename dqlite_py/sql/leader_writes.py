@@ -188,8 +188,9 @@ class LeaderWrites:
     def _abandon(self, write: _Write) -> None:
         assert write.attempt is not None
         write.attempt.cancel()
+        # The client no longer waits for an earlier attempt either. After the release, this would stop a retry.
+        self.interrupt(*write.name)
         self._release(write)
-        self.interrupt(*write.name)  # the client no longer waits for an earlier attempt either
 
     def _enqueue(self, write: _Write) -> Promise[SqlOutcome]:
         left_s = write.busy_deadline_s - self.now_s()
