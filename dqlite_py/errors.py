@@ -264,7 +264,7 @@ class TooManyRequests(RequestRefused):
 
 
 class WriteShed(RequestRefused):
-    """The overloaded leader did not execute the write, because it would have missed its client's deadline."""
+    """The overloaded cluster did not execute the write, because it would have missed its client's deadline."""
 
 
 class RequestTooLarge(RequestRefused):

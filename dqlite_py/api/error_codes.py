@@ -10,6 +10,8 @@ the driver and ``sql_http.error_messages`` translate the texts for SQL users.
 
 from __future__ import annotations
 
+from functools import cache
+
 from dqlite_py import errors, released_errors
 from dqlite_py.auth import refusals
 from dqlite_py.http.grpc.service import Code, GrpcError
@@ -205,13 +207,16 @@ def grpc_error_of(error: BaseException) -> GrpcError:
     The error's nearest base class in STATUS_BY_ERROR decides. An error with no entry is INTERNAL, and
     the client gets no details. A ``GrpcError`` is its own status.
     """
-    if isinstance(error, GrpcError):
-        return error
-    for cls in type(error).__mro__:
+    return error if isinstance(error, GrpcError) else GrpcError(*_status_of_type(type(error)))
+
+
+@cache
+def _status_of_type(error_type: type) -> tuple[Code, str, str]:
+    for cls in error_type.__mro__:
         if cls in STATUS_BY_ERROR:
             reason = REASON_BY_ERROR.get(cls)
-            return GrpcError(*STATUS_BY_ERROR[cls], Reason.Name(reason) if reason else "")
-    return GrpcError(*INTERNAL_STATUS)
+            return (*STATUS_BY_ERROR[cls], Reason.Name(reason) if reason else "")
+    return (*INTERNAL_STATUS, "")
 
 
 def grpc_status_of(error: BaseException) -> tuple[Code, str]:

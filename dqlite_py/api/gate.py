@@ -323,7 +323,7 @@ def _requirement(access: Access, request: object) -> PermissionCheck:
 
 
 def _has_token(call: CallContext) -> bool:
-    return any(key in call.metadata for key in TOKEN_METADATA_KEYS)
+    return not call.metadata.keys().isdisjoint(TOKEN_METADATA_KEYS)
 
 
 def _requires_leader(call: CallContext) -> bool:

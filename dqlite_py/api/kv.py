@@ -9,6 +9,7 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, root_routes
 from dqlite_py.auth.state import ANONYMOUS_CALLER
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
+from dqlite_py.http.grpc.service import LoadShedder
 from dqlite_py.kv.deleted_values import LazyDeletionResponse
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.kv.restore_service import KeyRestoreService
@@ -21,10 +22,11 @@ RangeResult = rpc.RangeResponse | ChunkedMessage | LazilyEncodedMessage
 MAX_FAST_PATH_RESPONSE_BYTES = 16_000
 
 
-def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
+def routes(service: KvService, headers: HeaderFiller, shedder: LoadShedder | None = None) -> list[Route]:
     """Return the routes of etcd's KV service.
 
-    Errors that ``service`` raises pass through the handlers unchanged.
+    Errors that ``service`` raises pass through the handlers unchanged. ``shedder`` may refuse puts,
+    deletions and transactions.
     """
 
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
@@ -49,9 +51,9 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     return [
         _range(path, service, headers),
         _range_stream(path, service, headers),
-        make_route(path + "Put", put, Access.SERVICE_AUTHORIZES),
-        make_route(path + "DeleteRange", delete_range, Access.SERVICE_AUTHORIZES),
-        make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES),
+        make_route(path + "Put", put, Access.SERVICE_AUTHORIZES, shedder=shedder),
+        make_route(path + "DeleteRange", delete_range, Access.SERVICE_AUTHORIZES, shedder=shedder),
+        make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES, shedder=shedder),
         make_route(path + "Compact", compact, Access.ROOT),
     ]
 

@@ -22,6 +22,7 @@ from dqlite_py.http.grpc.service import (
     CallContext,
     FastPathHandler,
     GrpcMethod,
+    LoadShedder,
     MethodKind,
     SendResponse,
     as_message_list,
@@ -93,6 +94,7 @@ def make_route(
     *,
     allowed_on_learner: bool | Callable[[Any], bool] = False,
     fast_path: FastPathHandler | None = None,
+    shedder: LoadShedder | None = None,
 ) -> Route:
     """Build the route for a gRPC path, taking the message types and stream kind from ``proto/``.
 
@@ -113,6 +115,7 @@ def make_route(
         handler,
         waits_for_first_request=True,
         fast_path=fast_path,
+        shedder=shedder,
         request_type=request_type,
         response_type=GetMessageClass(descriptor.output_type),
         access=access,

@@ -19,6 +19,7 @@ from dqlite_py.http.grpc.call import (
     RejectedCall,
     is_grpc,
     parse_call_headers,
+    try_to_shed,
 )
 from dqlite_py.http.grpc.service import GrpcService
 from dqlite_py.http.h2.connection import H2Connection
@@ -409,6 +410,13 @@ class H2Protocol(asyncio.Protocol):
             call_head = parse_call_headers(head, config.grpc.methods, self.certificate_name, self.address)
             head.cached_parse = call_head
         method = call_head.method
+        if (
+            method is not None
+            and method.shedder is not None
+            and method.shedder.timeout_s
+            and try_to_shed(self, config.grpc, stream, method, call_head.context)
+        ):
+            return
         kind = RejectedCall if method is None else CALL_CLASS_BY_KIND[method.kind]
         self._has_fast_path_calls |= method is not None and method.fast_path is not None
         call = kind(self, config.grpc, stream, call_head)

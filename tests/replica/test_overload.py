@@ -83,6 +83,18 @@ def test_twice_the_capacity_leaves_most_of_it_useful(tmp_path: Path, seed: int, 
     run_scenario(tmp_path, scene, seed=seed, limits=limits)
 
 
+def test_most_writes_are_refused_on_arrival_until_the_load_falls_below_the_capacity(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        load = Load(cluster, 1)
+        shed = [one for one in await load.overload(12) if isinstance(one.error, WriteShed)]
+        assert sum(one.taken_s < 0.001 for one in shed) > len(shed) / 2
+        assert all(member.replica.overload_window.refusal(5.0) is None for member in cluster.members)
+        await load.run(100, 2, 1.0)
+        assert all(one.error is None for one in await load.run(100, 2, 1.0))
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
 def test_writes_without_a_deadline_are_not_shed_even_if_they_time_out(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         load = Load(cluster, 1)
@@ -113,7 +125,7 @@ async def disturb(cluster: SimCluster, load: Load, disturbance: str) -> asyncio.
         load.members = others_than(cluster, former)
         load.set_batch_time(BATCH_S)
     else:
-        await writes
+        await asyncio.sleep(1.2)  # without shedding, the queue is empty by then
     return writes
 
 
@@ -126,8 +138,9 @@ def test_a_burst_that_is_just_in_time_without_shedding_is_served(tmp_path: Path,
 
         async def scene(cluster: SimCluster) -> None:
             load = Load(cluster, seed)
+            count = load.rng.randrange(70, 100) * (1 + seed % 2)
             earlier = await disturb(cluster, load, disturbance)
-            outcomes.extend(await load.run(load.rng.randrange(150, 250), load.rng.uniform(0, 1.5), timeout_s))
+            outcomes.extend(await load.run(count, load.rng.uniform(0, count / CAPACITY_PER_S / 2), timeout_s))
             await earlier
 
         (tmp_path / name).mkdir()

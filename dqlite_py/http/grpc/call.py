@@ -513,12 +513,7 @@ class GrpcCall(ABC):
         """End the call with trailers. If nothing was sent yet, it is a trailers-only response."""
         if self.ended:
             return
-        fields = [] if self._headers_sent else list(RESPONSE_HEADERS)
-        fields.append((b"grpc-status", b"%d" % code))
-        if text:
-            fields.append((b"grpc-message", percent_encode(text)))
-        if reason:
-            fields.append((REASON_TRAILER, reason.encode()))
+        fields = [*(() if self._headers_sent else RESPONSE_HEADERS), *_status_fields(code, text, reason)]
         if self._head.has_unknown_encoding:
             fields.append(ACCEPTED_ENCODINGS)
         connection = self._host.connection
@@ -541,6 +536,31 @@ class GrpcCall(ABC):
         if self._method is not UNKNOWN_METHOD:
             taken_s = self._host.loop.time() - self._started_s
             service.observer.on_call_finished(self._method.path, code, taken_s, self._head.context.client_address)
+
+
+def _status_fields(code: Code, text: str, reason: str) -> list[tuple[bytes, bytes]]:
+    fields = [(b"grpc-status", b"%d" % code)]
+    if text:
+        fields.append((b"grpc-message", percent_encode(text)))
+    if reason:
+        fields.append((REASON_TRAILER, reason.encode()))
+    return fields
+
+
+def try_to_shed(
+    host: GrpcCallHost, service: GrpcService, stream: H2Stream, method: GrpcMethod, context: CallContext
+) -> bool:
+    """End a new stream if its method's ``shedder`` refuses the call; return whether it did."""
+    assert method.shedder is not None
+    if context.time_to_deadline_s is None or (error := method.shedder.refusal(context.time_to_deadline_s)) is None:
+        return False
+    observer, connection = service.observer, host.connection
+    status = observer.to_grpc_error(method.path, error)
+    fields = (*RESPONSE_HEADERS, *_status_fields(status.code, status.text, status.reason))
+    connection.refuse_request(stream, connection.encoder.encode(fields))
+    observer.calls_started[method.path] += 1
+    observer.on_call_finished(method.path, status.code, 0.0, context.client_address)
+    return True
 
 
 def _prefix(size_bytes: int) -> bytes:

@@ -28,6 +28,7 @@ MAX_REMEMBERED_ID_GAPS = 100
 # The payload of the PING with which grpc-go estimates the bandwidth-delay product; see ``on_ping``.
 BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 BDP_SAMPLE_BYTES = 128 * 1024  # of response data, after which that PING is acknowledged
+_REFUSED_BODY_FRAMES = 2  # some clients end a message with an empty DATA frame
 _COMPLETE_HEADERS = [frames.HEADERS, frames.END_HEADERS]
 _FINAL_DATA = [frames.DATA, frames.END_STREAM]
 
@@ -51,7 +52,7 @@ class H2EventHandler(Protocol):
     def on_request(self, stream: H2Stream) -> None:
         """Start serving a new request, whose headers are in ``stream.head``.
 
-        Must set ``stream.handler``.
+        Must set ``stream.handler``, or call ``H2Connection.refuse_request``.
         """
 
     def on_stream_reset(self, stream: H2Stream, code: int) -> None:
@@ -173,6 +174,13 @@ class H2Connection:
         self.sender.send_headers(stream, block, end=end)
         if end:
             self._end_locally(stream)
+
+    def refuse_request(self, stream: H2Stream, block: bytes) -> None:
+        """End a new stream with one header block. Its body, which may be in flight, does not count as a flood."""
+        self.sender.send_headers(stream, block, end=True)
+        stream.local_ended = True
+        self._close_stream(stream)
+        self._empty_frames.tokens = min(self._empty_frames.max_tokens, self._empty_frames.tokens + _REFUSED_BODY_FRAMES)
 
     def send_data(self, stream: H2Stream, payload: bytes, *, end: bool) -> None:
         """Send a chunk of the response body. With ``end``, it ends the response."""

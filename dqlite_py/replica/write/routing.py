@@ -33,6 +33,7 @@ from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
 from dqlite_py.replica.write.forwarding import FORWARD_SHEDDABLE_WRITE_CALL, FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.replica.write.overload import OverloadWindow
 
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 # For a forwarded deletion of any number of keys. The leader still limits the wait before it runs.
@@ -56,8 +57,10 @@ class LeaderRouter:
         self._member_id = env.member_id
         self._raft = driver.raft
         self._leadership = leadership
-        self.forwarder = WriteForwarder(env, driver, transport, machine)
-        self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change)
+        self.overload_window = OverloadWindow(env.clock, lambda: (self._raft.term, self._raft.leader_id))
+        self._on_shed = self.overload_window.on_shed
+        self.forwarder = WriteForwarder(env, driver, transport, machine, self._on_shed)
+        self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change, self._on_shed)
         self._transport = transport
         self._machine = machine
         self._barrier = barrier
@@ -95,11 +98,13 @@ class LeaderRouter:
             self._waiting_bytes -= size_bytes
 
     # --- writes -----------------------------------------------------------------------------
-    def write(self, command: Any) -> Promise[Any]:
+    def write(self, command: Any, *, is_admitted: bool = False) -> Promise[Any]:
         """Execute ``command`` on the leader; see ``ReplicaPort.write``."""
         deadline_s = self._clock.now_s() + self._timeout_s
         if command.is_leader_bound:
             return self._submit(command, command.size_bytes, deadline_s)
+        if self.overload_window.timeout_s and not is_admitted:
+            return self.overload_window.admit(partial(self.write, command, is_admitted=True))
         backlog = self.backlog
         if backlog.waiting or not self._has_room():
             return backlog.add(command, deadline_s)
@@ -138,8 +143,9 @@ class LeaderRouter:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
+        on_shed = self._on_shed if may_shed else None
         return pipeline.submit(
-            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step, may_shed=may_shed
+            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step, on_shed=on_shed
         )
 
     # --- calls ------------------------------------------------------------------------------

@@ -27,10 +27,6 @@ from dqlite_py.replica.write.overload import OverloadDetector
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, StatementError
 
-# Under overload, a batch takes this fraction of the queue, so that it is committed well within the margin.
-_OVERLOAD_BATCH_DIVISOR = 8
-_MIN_OVERLOAD_BATCH_COMMANDS = 16
-
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:
     """Resolve a promise with ``value``, or fail the promise if ``value`` is a DqliteError.
@@ -53,6 +49,8 @@ def fail_promise(promise: Promise[Any], error: Exception) -> None:
 
 def _fail_as_shed(requests: list[WriteRequest]) -> None:
     for request in requests:
+        assert request.on_shed is not None
+        request.on_shed(request.client_timeout_s)
         fail_promise(request.promise, WriteShed())
 
 
@@ -79,12 +77,13 @@ class WriteQueue:
         deadline_s: float | None = None,
         busy_deadline_s: float = math.inf,
         *,
-        may_shed: bool = False,
+        on_shed: Callable[[float], None] | None = None,
     ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
         ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too.
-        With ``may_shed``, a command that has such a deadline can fail with WriteShed; see ``take_batch``.
+        With ``on_shed``, a command that has such a deadline can fail with WriteShed; see ``take_batch``. The
+        callback then gets the time that the request had left on arrival.
         """
         limits = self._limits
         if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
@@ -93,9 +92,11 @@ class WriteQueue:
         now_s, left_s = self._clock.now_s(), time_left_s()
         if deadline_s is None:
             deadline_s = now_s + self._timeout_s
-        client_timeout_s = left_s if may_shed else math.inf
+        client_timeout_s = math.inf if on_shed is None else left_s
         self.waiting.append(
-            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + left_s, client_timeout_s)
+            WriteRequest(
+                command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + left_s, client_timeout_s, on_shed
+            )
         )
         self.size_bytes += size_bytes
         return promise
@@ -133,7 +134,7 @@ class WriteQueue:
         size_bytes = 0
         waiting, now_s = self.waiting, self._clock.now_s()
         if self.overload.margin_s:
-            max_commands = min(max_commands, self._shed(now_s))
+            self._shed(now_s)
         while waiting and len(taken) < max_commands:
             if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
                 break
@@ -151,8 +152,8 @@ class WriteQueue:
             self.overload.reset()
         return taken
 
-    def _shed(self, now_s: float) -> int:
-        """Fail the commands that are too close to their deadline, and return the size for the next batch.
+    def _shed(self, now_s: float) -> None:
+        """Fail the commands that are too close to their deadline.
 
         If that would leave no command, the load has ended, and they all keep their chance.
         """
@@ -164,14 +165,12 @@ class WriteQueue:
             (doomed if is_doomed else kept).append(request)
         if not kept:
             self.overload.reset()
-            return len(waiting)
-        if doomed:
+        elif doomed:
             self.overload.record_shedding(now_s)
             waiting.clear()
             waiting.extend(kept)
             self.size_bytes -= sum(request.size_bytes for request in doomed)
             asyncio.get_running_loop().call_soon(_fail_as_shed, doomed)
-        return max(_MIN_OVERLOAD_BATCH_COMMANDS, len(kept) // _OVERLOAD_BATCH_DIVISOR)
 
     def requeue(self, taken: list[WriteRequest]) -> None:
         """Put requests back at the front of the queue, in their original order."""
