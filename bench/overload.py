@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.failures import CannotMeasure
 from bench.kubernetes_cluster import Objects, generator_program, load_generator, tls_cluster
+from bench.measure import cpu_s
 from bench.products import titles
 from bench.report import spread
 from bench.scenarios import require_all_running
@@ -73,10 +74,12 @@ def measure_round(product: Product, plan: OverloadPlan) -> Sample:
             raise CannotMeasure("puts failed or stalled while the capacity was measured")
         first_revision = cluster.wait_leader().client.revision()
         load = {"per_s": plan.factor * capacity, "seconds": plan.seconds, "deadline_s": plan.deadline_s}
+        before_s = cpu_s(generator.pid)
         puts = generator.run(puts={**load, "bytes": plan.size_bytes})["puts"]
+        generator_percent = 100 * (cpu_s(generator.pid) - before_s) / plan.seconds
         executed = cluster.wait_leader().client.revision() - first_revision
         require_all_running(cluster)
-    return summarize(puts, executed, capacity, plan)
+    return summarize(puts, executed, capacity, plan) | {"Load generator, % of a core": generator_percent}
 
 
 def overload_report(products: Sequence[Product], plan: OverloadPlan, rounds: int, log: Callable[[str], None]) -> str:

@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	putClients = 4
-	putKeys    = 10_000
+	putClients  = 4
+	putKeys     = 10_000
+	noiseValues = 1000
 )
 
 // A putLoad writes random values to keys that nobody watches. Failed puts are counted, and are not fatal.
@@ -48,7 +49,7 @@ func putStatus(err error) string {
 }
 
 func (g *generator) runPuts(load putLoad) {
-	noise := make([]byte, putKeys*load.Bytes)
+	noise := make([]byte, noiseValues*load.Bytes)
 	rand.New(rand.NewSource(g.seed)).Read(noise)
 	values, began := string(noise), time.Now()
 	var count atomic.Int64
@@ -57,7 +58,7 @@ func (g *generator) runPuts(load putLoad) {
 		ctx, cancel := context.WithTimeout(context.Background(), duration(load.DeadlineS))
 		defer cancel()
 		client := g.resources[key%min(putClients, len(g.resources))].client
-		_, err := client.Put(ctx, fmt.Sprint("/puts/", key), values[key*load.Bytes:][:load.Bytes])
+		_, err := client.Put(ctx, fmt.Sprint("/puts/", key), values[key%noiseValues*load.Bytes:][:load.Bytes])
 		outcome := putOutcome{putStatus(err), sent.Seconds(), time.Since(began).Seconds()}
 		record(func(h *history) { h.Puts = append(h.Puts, outcome) })
 	}
@@ -70,9 +71,20 @@ func (g *generator) runPuts(load putLoad) {
 			}
 		})
 	}
+	// Goroutines are reused, because each new one has to grow its stack.
+	idle := make(chan bool)
 	for due := began; load.PerS > 0 && isRunning(); due = due.Add(duration(1 / load.PerS)) {
 		time.Sleep(time.Until(due))
-		group.Go(put)
+		select {
+		case idle <- true:
+		default:
+			group.Go(func() {
+				for isDue := true; isDue; isDue = <-idle {
+					put()
+				}
+			})
+		}
 	}
+	close(idle)
 	group.Wait()
 }
