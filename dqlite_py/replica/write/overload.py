@@ -19,7 +19,7 @@ from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.storage.hosted_database import WriteRequest
 from dqlite_py.seams import Clock
 
-_INITIAL_WINDOW_WRITES: Final = 64.0
+_INITIAL_WINDOW_WRITES: Final = 128.0
 _MIN_WINDOW_WRITES: Final = 4.0
 _WINDOW_STEP: Final = 0.25  # for each write that has ended
 _SHED_WINDOW_STEP: Final = 2.0
@@ -68,17 +68,16 @@ class OverloadDetector:
 class _AdmittedWrite(NamedTuple):
     result: Promise[Any]
     admitted_s: float
-    waited_s: float  # between its request's headers and its admission
 
 
 class OverloadWindow:
     """Narrows a member's window of writes after the leader has shed one. Event loop only.
 
-    A write that the leader sheds has already cost a third as much as one that it executes. The member
+    A write that the leader sheds has already been received and forwarded, which is costly. The member
     therefore refuses writes with a similar or shorter timeout on arrival, unless they fit in the window
     and have half of their time left.
 
-    The window grows while writes queue for less than a quarter of that timeout, and shrinks otherwise.
+    The window grows while writes queue for less than a third of that timeout, and shrinks otherwise.
     It ends with the leadership, or when no write was refused for half of the timeout.
     """
 
@@ -118,14 +117,15 @@ class OverloadWindow:
         if not self.timeout_s or left_s > _SIMILAR_TIMEOUT_FACTOR * self.timeout_s:
             return start()
         timeout_s = current_timeout_s()
-        if left_s < timeout_s / 2:  # its message has waited in the client, as the shed one may have
+        is_stale = left_s < timeout_s / 2  # its message has waited in the client, as the shed one may have
+        if is_stale:
             self.timeout_s = max(self.timeout_s, timeout_s)
             self._closed_until_s = now_s + timeout_s / 16  # new messages would queue behind more of these
         self._resize(now_s)
-        if len(self._admitted) >= self._size or left_s < timeout_s / 2:
+        if is_stale or len(self._admitted) >= self._size:
             self._refused_s = now_s
             raise WriteShed
-        self._admitted.append(_AdmittedWrite(write := start(), now_s, timeout_s - left_s))
+        self._admitted.append(_AdmittedWrite(write := start(), now_s))
         return write
 
     def _resize(self, now_s: float) -> None:
@@ -136,11 +136,11 @@ class OverloadWindow:
             latency_s = now_s - write.admitted_s
             if write.result.error is None:
                 self._min_latency_s = min(self._min_latency_s, latency_s)
-            target_s = min(self._min_latency_s, self.timeout_s / 2) + self.timeout_s / 4
+            target_s = min(self._min_latency_s, self.timeout_s / 3) + self.timeout_s / 3
             if isinstance(write.result.error, WriteShed):
                 step = -_SHED_WINDOW_STEP
             else:
-                step = -_WINDOW_STEP if write.waited_s + latency_s > target_s else _WINDOW_STEP
+                step = -_WINDOW_STEP if latency_s > target_s else _WINDOW_STEP
             self._size = max(_MIN_WINDOW_WRITES, self._size + step)
 
     def _end_if_over(self, now_s: float) -> None:
