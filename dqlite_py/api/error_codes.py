@@ -207,7 +207,8 @@ def grpc_error_of(error: BaseException) -> GrpcError:
     The error's nearest base class in STATUS_BY_ERROR decides. An error with no entry is INTERNAL, and
     the client gets no details. A ``GrpcError`` is its own status.
     """
-    return error if isinstance(error, GrpcError) else GrpcError(*_status_of_type(type(error)))
+    error_type: type = type(error)
+    return error if isinstance(error, GrpcError) else GrpcError(*_status_of_type(error_type))
 
 
 @cache
