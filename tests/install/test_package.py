@@ -54,6 +54,15 @@ def installed(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return place
 
 
+@pytest.mark.long
+@pytest.mark.process
+def test_the_demo_runs_without_a_checkout(installed: Path, tmp_path: Path) -> None:
+    command = [installed / "bin" / "dqlite-py", "demo"]
+    environment = {**os.environ, "PYTHONPATH": str(installed)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done
+
+
 @pytest.mark.process
 def test_servers_a_shell_and_a_program_without_a_checkout(installed: Path, tmp_path: Path) -> None:
     def run(*words: str) -> str:
