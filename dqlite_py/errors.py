@@ -263,10 +263,6 @@ class TooManyRequests(RequestRefused):
     """The server is overloaded: a bounded queue is full."""
 
 
-class WriteShed(RequestRefused):
-    """The overloaded cluster did not execute the write, because it would have missed its client's deadline."""
-
-
 class RequestTooLarge(RequestRefused):
     """The request is too large, or it would change too many database pages."""
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
+from dqlite_py.api.error_codes import grpc_error_of
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, root_routes
 from dqlite_py.auth.state import ANONYMOUS_CALLER
+from dqlite_py.errors import TooManyRequests
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
-from dqlite_py.http.grpc.service import LoadShedder
 from dqlite_py.kv.deleted_values import LazyDeletionResponse
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.kv.restore_service import KeyRestoreService
@@ -20,13 +21,13 @@ from dqlite_py.pb import rpc_pb2 as rpc
 RangeResult = rpc.RangeResponse | ChunkedMessage | LazilyEncodedMessage
 # A fast path response must fit in one frame. A larger one would have to be read twice.
 MAX_FAST_PATH_RESPONSE_BYTES = 16_000
+_OVERLOADED = grpc_error_of(TooManyRequests())
 
 
-def routes(service: KvService, headers: HeaderFiller, shedder: LoadShedder | None = None) -> list[Route]:
+def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     """Return the routes of etcd's KV service.
 
-    Errors that ``service`` raises pass through the handlers unchanged. ``shedder`` may refuse puts,
-    deletions and transactions.
+    Errors that ``service`` raises pass through the handlers unchanged.
     """
 
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
@@ -51,9 +52,9 @@ def routes(service: KvService, headers: HeaderFiller, shedder: LoadShedder | Non
     return [
         _range(path, service, headers),
         _range_stream(path, service, headers),
-        make_route(path + "Put", put, Access.SERVICE_AUTHORIZES, shedder=shedder),
-        make_route(path + "DeleteRange", delete_range, Access.SERVICE_AUTHORIZES, shedder=shedder),
-        make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES, shedder=shedder),
+        make_route(path + "Put", put, Access.SERVICE_AUTHORIZES, overload_error=_OVERLOADED),
+        make_route(path + "DeleteRange", delete_range, Access.SERVICE_AUTHORIZES, overload_error=_OVERLOADED),
+        make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES, overload_error=_OVERLOADED),
         make_route(path + "Compact", compact, Access.ROOT),
     ]
 

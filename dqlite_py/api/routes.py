@@ -21,8 +21,8 @@ from dqlite_py.errors import NotRead
 from dqlite_py.http.grpc.service import (
     CallContext,
     FastPathHandler,
+    GrpcError,
     GrpcMethod,
-    LoadShedder,
     MethodKind,
     SendResponse,
     as_message_list,
@@ -94,7 +94,7 @@ def make_route(
     *,
     allowed_on_learner: bool | Callable[[Any], bool] = False,
     fast_path: FastPathHandler | None = None,
-    shedder: LoadShedder | None = None,
+    overload_error: GrpcError | None = None,
 ) -> Route:
     """Build the route for a gRPC path, taking the message types and stream kind from ``proto/``.
 
@@ -115,7 +115,7 @@ def make_route(
         handler,
         waits_for_first_request=True,
         fast_path=fast_path,
-        shedder=shedder,
+        overload_error=overload_error,
         request_type=request_type,
         response_type=GetMessageClass(descriptor.output_type),
         access=access,

@@ -22,6 +22,7 @@ from dqlite_py.http.grpc.call import (
     try_to_shed,
 )
 from dqlite_py.http.grpc.service import GrpcService
+from dqlite_py.http.grpc.shedding import CallWindows
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.sender import H2Stream
@@ -110,6 +111,7 @@ class H2Protocol(asyncio.Protocol):
         self._is_close_counted = False
         self._skips_linger = False  # the peer has closed, or its slot is needed now
         self._reading = True
+        self._windows = CallWindows()
         self._has_fast_path_calls = False  # the client has called a method with a fast path
         self._unread, self._unread_at = b"", 0  # unprocessed input, and the offset in it
         self._stalled_since_s: float | None = None
@@ -407,15 +409,13 @@ class H2Protocol(asyncio.Protocol):
             if not is_grpc(head):
                 self._begin_web(stream)
                 return
-            call_head = parse_call_headers(head, config.grpc.methods, self.certificate_name, self.address)
+            call_head = parse_call_headers(
+                head, config.grpc.methods, self.certificate_name, self.address, self._windows
+            )
             head.cached_parse = call_head
-        method = call_head.method
-        if (
-            method is not None
-            and method.shedder is not None
-            and method.shedder.timeout_s
-            and try_to_shed(self, config.grpc, stream, method, call_head.context)
-        ):
+        method, window = call_head.method, call_head.window
+        is_full = window is not None and window.open_calls >= window.limit
+        if is_full and try_to_shed(self.connection, config.grpc, stream, call_head):
             return
         kind = RejectedCall if method is None else CALL_CLASS_BY_KIND[method.kind]
         self._has_fast_path_calls |= method is not None and method.fast_path is not None

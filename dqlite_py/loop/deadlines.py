@@ -13,31 +13,30 @@ from asyncio import current_task, get_running_loop
 
 from dqlite_py.errors import RequestTimeout
 
-# The deadlines of the open blocks, by task, or by event loop for code outside a task.
-_deadlines: dict[object, RequestDeadline] = {}
+# The deadlines of the open blocks in loop time, by task, or by event loop for code outside a task.
+_deadlines_s: dict[object, float] = {}
 
 
 class RequestDeadline:
     """A deadline that applies inside each ``with`` block on it. It cancels nothing. Event loop only."""
 
-    __slots__ = ("_loop", "_outer", "_owner", "at_s", "timeout_s")
+    __slots__ = ("_at_s", "_loop", "_outer_s", "_owner")
 
     def __init__(self, left_s: float) -> None:
         """Create a deadline ``left_s`` from now, which may be infinite."""
         self._loop = get_running_loop()
-        self.timeout_s = left_s
-        self.at_s = self._loop.time() + left_s
+        self._at_s = self._loop.time() + left_s
 
     def __enter__(self) -> None:
         owner = self._owner = current_task(self._loop) or self._loop
-        self._outer = _deadlines.get(owner)
-        _deadlines[owner] = self
+        self._outer_s = _deadlines_s.get(owner)
+        _deadlines_s[owner] = self._at_s
 
     def __exit__(self, *_: object) -> None:
-        if self._outer is None:
-            del _deadlines[self._owner]
+        if self._outer_s is None:
+            del _deadlines_s[self._owner]
         else:
-            _deadlines[self._owner] = self._outer
+            _deadlines_s[self._owner] = self._outer_s
         del self._owner  # a task's traceback may refer to this object
 
 
@@ -46,19 +45,13 @@ def time_left_s() -> float:
 
     It is infinite without a deadline, and in a cancelled task, whose clean-up must not be dropped.
     """
-    if not _deadlines:
+    if not _deadlines_s:
         return math.inf
     loop = get_running_loop()
     task = current_task(loop)
-    deadline = _deadlines.get(task or loop)
-    if deadline is None or (task is not None and task.cancelling()):
+    if task is not None and task.cancelling():
         return math.inf
-    return deadline.at_s - loop.time()
-
-
-def current_timeout_s() -> float:
-    """Return the time that the current request had on arrival. It must have a deadline."""
-    return _deadlines[current_task() or get_running_loop()].timeout_s
+    return _deadlines_s.get(task or loop, math.inf) - loop.time()
 
 
 def require_time_left() -> None:

@@ -55,7 +55,6 @@ class Replica:
         self.databases = components.user_databases
         self.peer_url_publisher = components.peer_url_publisher
         self.write = components.router.write
-        self.overload_window = components.router.overload_window
         self.read_barrier: Callable[[], Awaitable[None]] = components.read_barrier.wait
         self.call_leader = components.router.call_leader
         self.register_call = components.router.register

@@ -169,7 +169,7 @@ class ServerServices:
         restores = KeyRestoreService(replica, machine, quota, limits.max_request_bytes, self._world.clock.now_s)
         kv_maintenance = KeyspaceMaintenance(replica, machine, cluster_version=CLUSTER_VERSION)
         self._routes += [
-            *kv.routes(keys, self._headers, replica.overload_window),
+            *kv.routes(keys, self._headers),
             *kv.restore_routes(restores),
             *usage.routes(UsageScanner(replica, machine)),
             *lease.routes(self.lease_service, self._headers, self.gate.run_as_caller),

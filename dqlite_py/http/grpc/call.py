@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, ClassVar, Protocol
 
 from dqlite_py.http.admission import Ticket
@@ -37,6 +37,7 @@ from dqlite_py.http.grpc.service import (
     GrpcService,
     MethodKind,
 )
+from dqlite_py.http.grpc.shedding import CallWindow, CallWindows
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
@@ -82,6 +83,7 @@ class ParsedCallHeaders:
     gzip: bool = False
     error: GrpcError | None = None
     has_unknown_encoding: bool = False
+    window: CallWindow | None = None  # if the call may be shed
 
 
 def is_grpc(head: RequestHead) -> bool:
@@ -95,20 +97,28 @@ def is_grpc(head: RequestHead) -> bool:
 
 
 def parse_call_headers(
-    head: RequestHead, methods: Mapping[bytes, GrpcMethod], certificate_name: str | None = None, client: str = ""
+    head: RequestHead,
+    methods: Mapping[bytes, GrpcMethod],
+    certificate_name: str | None = None,
+    client: str = "",
+    windows: CallWindows | None = None,
 ) -> ParsedCallHeaders:
     """Parse the request headers of a call (gRPC over HTTP2, "Requests").
 
     An invalid request does not raise: the result has its ``error`` set.
     """
     try:
-        return _parse_call_headers(head, methods, certificate_name, client)
+        return _parse_call_headers(head, methods, certificate_name, client, windows)
     except GrpcError as rpc_error:
         return ParsedCallHeaders(CallContext(), error=rpc_error)
 
 
 def _parse_call_headers(
-    head: RequestHead, methods: Mapping[bytes, GrpcMethod], certificate_name: str | None, client: str
+    head: RequestHead,
+    methods: Mapping[bytes, GrpcMethod],
+    certificate_name: str | None,
+    client: str,
+    windows: CallWindows | None,
 ) -> ParsedCallHeaders:
     metadata: dict[str, str | bytes] = {}
     remaining_s: float | None = None
@@ -132,7 +142,8 @@ def _parse_call_headers(
         text = encoding.decode("ascii", "replace")
         rpc_error = GrpcError(Code.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{text}"')
         return ParsedCallHeaders(call, error=rpc_error, has_unknown_encoding=True)
-    return ParsedCallHeaders(call, method, gzip=encoding == b"gzip")
+    window = windows.for_timeout(remaining_s) if windows and remaining_s and method.overload_error else None
+    return ParsedCallHeaders(call, method, gzip=encoding == b"gzip", window=window)
 
 
 def _metadata_value(name: bytes, value: bytes) -> str | bytes:
@@ -199,6 +210,7 @@ class GrpcCall(ABC):
         "_host",
         "_method",
         "_request",
+        "_served_before",
         "_service",
         "_started_s",
         "_stream",
@@ -238,6 +250,9 @@ class GrpcCall(ABC):
             self._deadline_timer = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
             self._deadline = RequestDeadline(head.context.time_to_deadline_s)
             stream.timeout_s = head.context.time_to_deadline_s
+            if head.window is not None:
+                head.window.open_calls += 1
+                self._served_before = head.window.served_calls
 
     @property
     def path(self) -> str:
@@ -534,8 +549,12 @@ class GrpcCall(ABC):
             service.budget.remove_holder(self)
             self._budgeted_bytes = 0
         if self._method is not UNKNOWN_METHOD:
-            taken_s = self._host.loop.time() - self._started_s
-            service.observer.on_call_finished(self._method.path, code, taken_s, self._head.context.client_address)
+            now_s, head = self._host.loop.time(), self._head
+            service.observer.on_call_finished(
+                self._method.path, code, now_s - self._started_s, head.context.client_address
+            )
+            if head.window is not None and (timeout_s := head.context.time_to_deadline_s):
+                head.window.on_call_ended(code, now_s, now_s - self._stream.started_s, timeout_s, self._served_before)
 
 
 def _status_fields(code: Code, text: str, reason: str) -> list[tuple[bytes, bytes]]:
@@ -547,20 +566,24 @@ def _status_fields(code: Code, text: str, reason: str) -> list[tuple[bytes, byte
     return fields
 
 
-def try_to_shed(
-    host: GrpcCallHost, service: GrpcService, stream: H2Stream, method: GrpcMethod, context: CallContext
-) -> bool:
-    """End a new stream if its method's ``shedder`` refuses the call; return whether it did."""
-    assert method.shedder is not None
-    if context.time_to_deadline_s is None or (error := method.shedder.refusal(context.time_to_deadline_s)) is None:
+def try_to_shed(connection: H2Connection, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> bool:
+    """End a new stream if its full window refuses the call, and return whether it did.
+
+    A refusal must cost far less than a call, so it creates no call object and does not wait for the message.
+    """
+    method, window, timeout_s = head.method, head.window, head.context.time_to_deadline_s
+    if not (method and method.overload_error and window and timeout_s and window.refuses(stream.started_s, timeout_s)):
         return False
-    observer, connection = service.observer, host.connection
-    status = observer.to_grpc_error(method.path, error)
-    fields = (*RESPONSE_HEADERS, *_status_fields(status.code, status.text, status.reason))
-    connection.refuse_request(stream, connection.encoder.encode(fields))
-    observer.calls_started[method.path] += 1
-    observer.on_call_finished(method.path, status.code, 0.0, context.client_address)
+    connection.refuse_request(stream, _trailers_only_block(method.overload_error))
+    service.observer.calls_started[method.path] += 1
+    service.observer.on_call_finished(method.path, method.overload_error.code, 0.0, head.context.client_address)
     return True
+
+
+@cache
+def _trailers_only_block(error: GrpcError) -> bytes:
+    """Return the encoded response for one of the methods' constant errors."""
+    return HeaderEncoder().encode((*RESPONSE_HEADERS, *_status_fields(error.code, error.text, error.reason)))
 
 
 def _prefix(size_bytes: int) -> bytes:
@@ -690,7 +713,10 @@ class UnaryCall(SingleRequestCall):
     __slots__ = ()
 
     def _begin(self, message: bytes) -> None:
-        method = self._method
+        method, window = self._method, self._head.window
+        if window is not None and self._stream.started_s < window.limited_s and method.overload_error:
+            self.fail(method.overload_error)  # it is part of the queue that has become too long
+            return
         try:
             try:
                 request = method.decode(message)

@@ -83,15 +83,6 @@ class CallContext:
 FastPathHandler = Callable[[bytes, CallContext], bytes | Awaitable[Any] | None]
 
 
-class LoadShedder(Protocol):
-    """Refuses calls with a deadline by their headers alone, which costs far less than an error of the handler."""
-
-    timeout_s: float  # 0 while no call is refused
-
-    def refusal(self, timeout_s: float) -> Exception | None:
-        """Return the error for a new call that has ``timeout_s`` until its deadline, or None to serve it."""
-
-
 @dataclass(frozen=True, slots=True)
 class GrpcMethod:
     """A gRPC method with its handler, whose signature depends on ``kind``.
@@ -113,7 +104,8 @@ class GrpcMethod:
     # Only for unary methods without side effects. It returns the encoded response, an awaitable of
     # it, or None to fall back to ``handler``.
     fast_path: FastPathHandler | None = None
-    shedder: LoadShedder | None = None
+    # If set, a unary call with a deadline can fail with this status before its handler runs; see ``shedding``.
+    overload_error: GrpcError | None = None
 
 
 @dataclass(frozen=True, slots=True)

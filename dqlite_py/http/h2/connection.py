@@ -28,7 +28,6 @@ MAX_REMEMBERED_ID_GAPS = 100
 # The payload of the PING with which grpc-go estimates the bandwidth-delay product; see ``on_ping``.
 BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 BDP_SAMPLE_BYTES = 128 * 1024  # of response data, after which that PING is acknowledged
-_REFUSED_BODY_FRAMES = 2  # some clients end a message with an empty DATA frame
 _COMPLETE_HEADERS = [frames.HEADERS, frames.END_HEADERS]
 _FINAL_DATA = [frames.DATA, frames.END_STREAM]
 
@@ -177,10 +176,13 @@ class H2Connection:
 
     def refuse_request(self, stream: H2Stream, block: bytes) -> None:
         """End a new stream with one header block. Its body, which may be in flight, does not count as a flood."""
+        if self.encoder.is_size_update_due:
+            block = self.encoder.add_pending_size_update(block)
         self.sender.send_headers(stream, block, end=True)
         stream.local_ended = True
         self._close_stream(stream)
-        self._empty_frames.tokens = min(self._empty_frames.max_tokens, self._empty_frames.tokens + _REFUSED_BODY_FRAMES)
+        body_frames = self._limits.stream_window_bytes // MAX_FRAME_BYTES + 1  # the last one may be empty
+        self._empty_frames.tokens = min(self._empty_frames.max_tokens, self._empty_frames.tokens + body_frames)
 
     def send_data(self, stream: H2Stream, payload: bytes, *, end: bool) -> None:
         """Send a chunk of the response body. With ``end``, it ends the response."""

@@ -65,8 +65,6 @@ class WriteRequest:
     deadline_s: float
     busy_deadline_s: float = math.inf  # applies only while another writer has the database
     caller_deadline_s: float = math.inf  # unlike ``deadline_s``, it is never extended
-    client_timeout_s: float = math.inf  # its client's time left on arrival; finite only if it may be shed
-    on_shed: Callable[[float], None] | None = None
 
 
 def _no_op() -> None:

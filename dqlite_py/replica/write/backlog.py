@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from dqlite_py.errors import NoLeader, NotLeader, PeerUnreachable, RequestTimeout, TooManyRequests, WriteShed
+from dqlite_py.errors import NoLeader, NotLeader, PeerUnreachable, RequestTimeout, TooManyRequests
 from dqlite_py.loop.client_context import hold_request_memory
 from dqlite_py.loop.deadlines import RequestDeadline, time_left_s
 from dqlite_py.loop.promise import Promise
@@ -49,19 +49,17 @@ class WriteBacklog:
         has_room: Callable[[], bool],
         send: Callable[[Any, float], Promise[Any]],
         next_leadership_change: Callable[[], asyncio.Future[None]],
-        on_shed: Callable[[float], None],
     ) -> None:
         """Create a backlog.
 
         ``send`` passes a command with its deadline to the leader once. ``has_room`` returns whether
-        the leader should get another one. ``on_shed`` gets the timeout of each write that the leader sheds.
+        the leader should get another one.
         """
         self._limits = env.limits
         self._clock = env.clock
         self._applied = env.applied
         self._has_room = has_room
         self._send = send
-        self._on_shed = on_shed
         self._next_leadership_change = next_leadership_change
         self.waiting: deque[_WaitingWrite] = deque()
         self._size_bytes = 0
@@ -192,6 +190,4 @@ class WriteBacklog:
             self._was_refused = True
             self._enqueue(write.command, deadline_s, write.caller_deadline, result, is_retry=True)
         else:
-            if isinstance(sent.error, WriteShed):
-                self._on_shed(write.caller_deadline.timeout_s)
             result.set_exception(sent.error)

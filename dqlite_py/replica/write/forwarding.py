@@ -6,15 +6,11 @@ write. The response is the leader's applied index, followed by the encoded resul
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.errors import WriteShed
-from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CALL_DEADLINE_VERSION
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
@@ -22,8 +18,6 @@ from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.write.write_queue import fail_promise
 
 FORWARD_WRITE_CALL: Final = "write"
-# For a write whose call carries its client's deadline, and not merely this member's timeout.
-FORWARD_SHEDDABLE_WRITE_CALL: Final = "sheddable-write"
 _INDEX_BYTES: Final = 8
 
 
@@ -45,15 +39,8 @@ class WriteForwarder:
     """Sends a follower's writes to the leader, and encodes the leader's responses. Event loop only."""
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        driver: RaftDriver,
-        transport: PeerTransport,
-        machine: PrimaryStateMachine,
-        on_shed: Callable[[float], None],
+        self, env: ReplicaEnv, driver: RaftDriver, transport: PeerTransport, machine: PrimaryStateMachine
     ) -> None:
-        """Create a forwarder. ``on_shed`` gets the timeout of each write that the leader sheds."""
-        self._on_shed = on_shed
         self._driver = driver
         self._transport = transport
         self._machine = machine
@@ -87,30 +74,23 @@ class WriteForwarder:
         drops it if it is still queued at the deadline of the current request.
         """
         payload = self._machine.encode_command(command)
-        method, left_s = FORWARD_WRITE_CALL, time_left_s()
-        if left_s < timeout_s and self._transport.protocol_version_with(leader_id) >= CALL_DEADLINE_VERSION:
-            method = FORWARD_SHEDDABLE_WRITE_CALL
-        call = self._transport.start_call(leader_id, method, payload, timeout_s)
+        call = self._transport.start_call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
         write: Promise[Any] = Promise()
         window = self._window
         if window.leader_id != leader_id:  # an unreachable former leader must not hold up the new one
             window = self._window = _Window(leader_id)
         window.commands += 1
         window.size_bytes += len(payload)
-        call.add_done_callback(partial(self._on_response, window, len(payload), left_s, write))
+        call.add_done_callback(partial(self._on_response, window, len(payload), write))
         return write
 
-    def _on_response(
-        self, window: _Window, size_bytes: int, left_s: float, write: Promise[Any], call: Promise[bytes]
-    ) -> None:
+    def _on_response(self, window: _Window, size_bytes: int, write: Promise[Any], call: Promise[bytes]) -> None:
         window.commands -= 1
         window.size_bytes -= size_bytes
         try:
             response = call.result()
             result = self._machine.decode_result(response[_INDEX_BYTES:])
         except Exception as error:  # the writer receives it
-            if isinstance(error, WriteShed):
-                self._on_shed(left_s)
             fail_promise(write, error)
             return
         index = int.from_bytes(response[:_INDEX_BYTES], "big")

@@ -170,7 +170,6 @@ class WritePipeline:
         *,
         is_maintenance_step: bool = False,
         busy_deadline_s: float = math.inf,
-        on_shed: Callable[[float], None] | None = None,
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
@@ -180,12 +179,12 @@ class WritePipeline:
 
         The promise fails with RequestTimeout if the command has not run by ``deadline_s``, and with
         SQLITE_BUSY if it still waits for another writer at ``busy_deadline_s``. Raises
-        TooManyRequests if the queue is full, or NotLeader. See ``WriteQueue.add`` for ``on_shed``.
+        TooManyRequests if the queue is full, or NotLeader.
         """
         if not self.term:
             raise NotLeader
         queue = self._steps if is_maintenance_step else self._queue
-        promise = queue.add(command, size_bytes, deadline_s, busy_deadline_s, on_shed=on_shed)
+        promise = queue.add(command, size_bytes, deadline_s, busy_deadline_s)
         if self._executing is None and not self._run_scheduled:
             if self._hosted.speculation or self._batch_delay.expected_commands > 1:
                 self._run_scheduled = True  # batch all commands of this event loop iteration
@@ -674,8 +673,6 @@ class WritePipeline:
         for request, value in zip(requests, batch.results, strict=True):
             resolve_promise(request.promise, value)
         self._batch_delay.record_commit(len(requests), len(self._queue.waiting))
-        if self._queue.waiting:
-            self._queue.overload.record_commit(requests, self._clock.now_s())
         if not self._opened:
             self._machine_opened()
         self.run_next_batch()

@@ -31,9 +31,8 @@ from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
-from dqlite_py.replica.write.forwarding import FORWARD_SHEDDABLE_WRITE_CALL, FORWARD_WRITE_CALL, WriteForwarder
+from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
-from dqlite_py.replica.write.overload import OverloadWindow
 
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 # For a forwarded deletion of any number of keys. The leader still limits the wait before it runs.
@@ -57,10 +56,8 @@ class LeaderRouter:
         self._member_id = env.member_id
         self._raft = driver.raft
         self._leadership = leadership
-        self.overload_window = OverloadWindow(env.clock, lambda: (self._raft.term, self._raft.leader_id))
-        self._on_shed = self.overload_window.on_shed
-        self.forwarder = WriteForwarder(env, driver, transport, machine, self._on_shed)
-        self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change, self._on_shed)
+        self.forwarder = WriteForwarder(env, driver, transport, machine)
+        self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change)
         self._transport = transport
         self._machine = machine
         self._barrier = barrier
@@ -98,13 +95,11 @@ class LeaderRouter:
             self._waiting_bytes -= size_bytes
 
     # --- writes -----------------------------------------------------------------------------
-    def write(self, command: Any, *, is_admitted: bool = False) -> Promise[Any]:
+    def write(self, command: Any) -> Promise[Any]:
         """Execute ``command`` on the leader; see ``ReplicaPort.write``."""
         deadline_s = self._clock.now_s() + self._timeout_s
         if command.is_leader_bound:
             return self._submit(command, command.size_bytes, deadline_s)
-        if self.overload_window.timeout_s and not is_admitted:
-            return self.overload_window.admit(partial(self.write, command, is_admitted=True))
         backlog = self.backlog
         if backlog.waiting or not self._has_room():
             return backlog.add(command, deadline_s)
@@ -131,22 +126,17 @@ class LeaderRouter:
         """Pass ``command`` to the current leader once."""
         leader_id = self._raft.leader_id
         if leader_id == self._member_id:
-            return self._submit(command, command.size_bytes, deadline_s, may_shed=True)
+            return self._submit(command, command.size_bytes, deadline_s)
         if leader_id == 0:
             raise NoLeader
         timeout_s = _LONG_WRITE_TIMEOUT_S if command.may_run_long else max(0.0, deadline_s - self._clock.now_s())
         return self.forwarder.forward(leader_id, command, timeout_s)
 
-    def _submit(
-        self, command: Any, size_bytes: int, deadline_s: float | None = None, *, may_shed: bool = False
-    ) -> Promise[Any]:
+    def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        on_shed = self._on_shed if may_shed else None
-        return pipeline.submit(
-            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step, on_shed=on_shed
-        )
+        return pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step)
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -206,9 +196,8 @@ class LeaderRouter:
 
     def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
-        may_shed = method == FORWARD_SHEDDABLE_WRITE_CALL
-        if may_shed or method == FORWARD_WRITE_CALL:
-            write = self._submit(self._machine.decode_command(payload), len(payload), may_shed=may_shed)
+        if method == FORWARD_WRITE_CALL:
+            write = self._submit(self._machine.decode_command(payload), len(payload))
             return self.forwarder.respond_when_committed(from_id, write)
         handler = self._handlers.get(method)
         if handler is None:

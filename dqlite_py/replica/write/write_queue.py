@@ -17,13 +17,11 @@ from dqlite_py.errors import (
     DqliteError,
     RequestTimeout,
     TooManyRequests,
-    WriteShed,
 )
 from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage.hosted_database import WriteRequest
-from dqlite_py.replica.write.overload import OverloadDetector
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, StatementError
 
@@ -47,13 +45,6 @@ def fail_promise(promise: Promise[Any], error: Exception) -> None:
         promise.set_exception(error)
 
 
-def _fail_as_shed(requests: list[WriteRequest]) -> None:
-    for request in requests:
-        assert request.on_shed is not None
-        request.on_shed(request.client_timeout_s)
-        fail_promise(request.promise, WriteShed())
-
-
 def database_locked_error() -> StatementError:
     """Return the error for a request whose busy timeout has passed. Programs compare its text."""
     return StatementError(code=SQLITE_BUSY, message=released_errors.LOCKED, statement=0, offset=-1)
@@ -68,35 +59,23 @@ class WriteQueue:
         self._timeout_s = limits.request_timeout_s
         self.waiting: deque[WriteRequest] = deque()
         self.size_bytes = 0
-        self.overload = OverloadDetector(limits.max_batches_in_flight)
 
     def add(
-        self,
-        command: Any,
-        size_bytes: int,
-        deadline_s: float | None = None,
-        busy_deadline_s: float = math.inf,
-        *,
-        on_shed: Callable[[float], None] | None = None,
+        self, command: Any, size_bytes: int, deadline_s: float | None = None, busy_deadline_s: float = math.inf
     ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
         ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too.
-        With ``on_shed``, a command that has such a deadline can fail with WriteShed; see ``take_batch``. The
-        callback then gets the time that the request had left on arrival.
         """
         limits = self._limits
         if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
             raise TooManyRequests
         promise: Promise[Any] = Promise()
-        now_s, left_s = self._clock.now_s(), time_left_s()
+        now_s = self._clock.now_s()
         if deadline_s is None:
             deadline_s = now_s + self._timeout_s
-        client_timeout_s = math.inf if on_shed is None else left_s
         self.waiting.append(
-            WriteRequest(
-                command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + left_s, client_timeout_s, on_shed
-            )
+            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + time_left_s())
         )
         self.size_bytes += size_bytes
         return promise
@@ -127,14 +106,11 @@ class WriteQueue:
 
         The batch has at most ``max_commands`` commands. Their total size is at most
         ``max_batch_bytes``, unless the batch is a single command. Commands whose caller's deadline has
-        passed fail with RequestTimeout instead. Under overload, those with too little time left fail with
-        WriteShed.
+        passed fail with RequestTimeout instead.
         """
         taken: list[WriteRequest] = []
         size_bytes = 0
         waiting, now_s = self.waiting, self._clock.now_s()
-        if self.overload.margin_s:
-            self._shed(now_s)
         while waiting and len(taken) < max_commands:
             if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
                 break
@@ -148,29 +124,7 @@ class WriteQueue:
                 continue
             size_bytes += request.size_bytes
             taken.append(request)
-        if not waiting and self.overload.late_batches:
-            self.overload.reset()
         return taken
-
-    def _shed(self, now_s: float) -> None:
-        """Fail the commands that are too close to their deadline.
-
-        If that would leave no command, the load has ended, and they all keep their chance.
-        """
-        waiting, earliest_s = self.waiting, now_s + self.overload.margin_s
-        kept: list[WriteRequest] = []
-        doomed: list[WriteRequest] = []
-        for request in waiting:
-            is_doomed = request.caller_deadline_s < earliest_s and request.client_timeout_s < math.inf
-            (doomed if is_doomed else kept).append(request)
-        if not kept:
-            self.overload.reset()
-        elif doomed:
-            self.overload.record_shedding(now_s)
-            waiting.clear()
-            waiting.extend(kept)
-            self.size_bytes -= sum(request.size_bytes for request in doomed)
-            asyncio.get_running_loop().call_soon(_fail_as_shed, doomed)
 
     def requeue(self, taken: list[WriteRequest]) -> None:
         """Put requests back at the front of the queue, in their original order."""
@@ -183,7 +137,6 @@ class WriteQueue:
         for request in self.waiting:
             fail_promise(request.promise, error())
         self.waiting.clear()
-        self.overload.reset()
         self.size_bytes = 0
 
 
