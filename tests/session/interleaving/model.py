@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import sys
 from dataclasses import replace
 
 from tests.session.interleaving.accepted import Accepted
+from tests.session.interleaving.early import PLAIN_WRITE, EarlyTransaction
 from tests.session.interleaving.grammar import BOOLEAN_PRAGMAS
-from tests.session.interleaving.steps import SQLITE_READONLY, Client, Outcome, Step, register
+from tests.session.interleaving.steps import SQLITE_READONLY, Client, Outcome, Step, failure, register
 
 HAS_AUTOCOMMIT = sys.version_info >= (3, 12)
 DRIVERS = ("blocking", "asyncio", "embedded")
+BEGIN, EARLY_BEGIN = Step(0, "begin", "BEGIN"), Step(0, "begin", "BEGIN /* by the driver */")
 ROWS = "WITH r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < ?1)"
 
 
@@ -24,6 +27,15 @@ def open_file(path, functions=(), **arguments):
 
 def has_with(step):
     return step.kind == "write" and "with" in step.sql.lower().split()
+
+
+def blob_failure(connection, step):
+    """Return the outcome of a step whose blob cannot even be read, and otherwise None."""
+    try:
+        connection.blobopen("item", "data", step.values[0], readonly=True).close()
+    except sqlite3.OperationalError as error:
+        return failure(error)
+    return None
 
 
 class ModelConnection:
@@ -39,6 +51,7 @@ class ModelConnection:
         self.sqlite = open_file(path, isolation_level=level)
         self._client = Client(self.sqlite, settings.functions)
         self._total_offset = 0
+        self._early = None
         self.unknown_counters = set()  # the manual does not define them after some errors
         self.sqlite.create_function("total_changes", 0, lambda: self.sqlite.total_changes + self._total_offset)
         self.sqlite.executescript("""
@@ -82,6 +95,11 @@ class ModelConnection:
             execute(f"PRAGMA query_only = {query_only}")
         self._total_offset = total - self.sqlite.total_changes
 
+    def begin(self, step):
+        """Run ``BEGIN`` or ``EARLY_BEGIN``."""
+        self.sqlite.execute(step.sql)
+        self._early = EarlyTransaction() if step is EARLY_BEGIN else None
+
     def roll_back(self):
         if self.in_transaction:
             self.sqlite.execute("ROLLBACK")
@@ -109,7 +127,11 @@ class ModelConnection:
         if not self.in_transaction or step.kind == "blob":
             self.sqlite.execute("SELECT 1 FROM sqlite_schema").fetchall()  # reloads a stale schema
         was_open = self.in_transaction
-        outcome = self._failure_without_effect(step) or self._run(step)
+        if not was_open:
+            self._early = EarlyTransaction() if step is EARLY_BEGIN else None
+        outcome = self._failure_without_effect(step) or self._failure_to_open_blob(step) or self._run(step)
+        if self._early and was_open:
+            self._record_in_early_transaction(step, outcome)
         is_locked = outcome.error == sqlite3.SQLITE_BUSY
         if self._is_driver and is_locked and not was_open and self._has_no_parameter_sets(step):
             self._tally.accept(Accepted.NO_BEGIN)  # only BEGIN IMMEDIATE has failed
@@ -128,6 +150,28 @@ class ModelConnection:
             self.unknown_counters.discard("changes")
         return replace(outcome, total_changes=self.counters()[1], in_transaction=self.in_transaction)
 
+    def _record_in_early_transaction(self, step, outcome):
+        is_plain_write = step.kind in ("write", "many", "copy") and not has_with(step)
+        if step.kind == "script":  # it has committed that transaction
+            self._early = None
+        elif step.kind in ("begin", "savepoint"):
+            self._early.steps.append(step)
+        elif is_plain_write and not self._sends_nothing(step, outcome) and self._compiles(step.sql):
+            self._early.steps.append(PLAIN_WRITE)
+
+    def _compiles(self, sql):
+        try:
+            self.sqlite.execute(f"EXPLAIN {sql}").close()
+        except sqlite3.Error as error:
+            return isinstance(error, sqlite3.ProgrammingError)  # only its parameters are missing
+        return True
+
+    def _failure_to_open_blob(self, step):
+        if step.kind == "blob" and self._pragma("query_only") and (outcome := blob_failure(self.sqlite, step)):
+            self._tally.accept(Accepted.READABLE_BLOB)
+            return outcome
+        return None
+
     def _sends_nothing(self, step, outcome):
         if outcome.error:
             return outcome.error == SQLITE_READONLY and step.kind != "script"
@@ -139,6 +183,9 @@ class ModelConnection:
         return step.kind == "many" and not step.values
 
     def _run(self, step):
+        is_foreign_keys = step.kind == "pragma" and re.search(r"\bforeign_keys", step.sql, re.IGNORECASE)
+        if self._early and self.in_transaction and (step.kind == "begin" or is_foreign_keys):
+            return self._early.run(step, self.sqlite)
         is_emulated = self.settings.level == "ALWAYS" and not HAS_AUTOCOMMIT
         if step.kind in ("commit", "rollback"):
             if step.sql and not self.in_transaction and self._is_driver:

@@ -12,7 +12,7 @@ import sqlite3
 from dataclasses import dataclass, field
 
 from tests.session.interleaving.accepted import Accepted
-from tests.session.interleaving.model import DRIVERS, ModelConnection, open_file
+from tests.session.interleaving.model import BEGIN, DRIVERS, EARLY_BEGIN, ModelConnection, blob_failure, open_file
 from tests.session.interleaving.steps import (
     LOCAL_KINDS,
     SQLITE_BUSY,
@@ -25,7 +25,6 @@ from tests.session.interleaving.steps import (
 )
 
 TEMPORARY_NAME = re.compile(r"\b(temp|memo|jot_\w+)\b", re.IGNORECASE)
-BEGIN = Step(0, "begin", "BEGIN")
 
 
 @dataclass
@@ -108,6 +107,8 @@ class Oracle:
             self._pin_snapshot(model, transaction)
         if found.is_conflict:
             self._check_conflict(model, step, found, client)
+        elif self._is_missing_in_outdated_snapshot(model, step, found):
+            self._tally.accept(Accepted.OTHER_ERROR)
         else:
             self._check_result(model, step, found)
             self._tally.compare(step.kind)
@@ -146,6 +147,14 @@ class Oracle:
             snapshot.connection.execute("SELECT 1 FROM sqlite_schema").fetchall()
             transaction.snapshots.append(snapshot)
 
+    def _is_missing_in_outdated_snapshot(self, model, step, found):
+        """Return whether the step has failed to open a blob, where SQLite reports SQLITE_BUSY_SNAPSHOT first."""
+        transaction = self._transactions[model]
+        if step.kind != "blob" or transaction.holds_lock or self._first_epoch[model] == self._epoch:
+            return False
+        failures = (blob_failure(snapshot.connection, step) for snapshot in transaction.snapshots)
+        return found.in_transaction and any(one and one.message == found.message for one in failures)
+
     def _check_conflict(self, model, step, found, client):
         transaction = self._transactions[model]
         needs_lock = self._may_lock(model, step) or (transaction.was_disrupted and transaction.may_hold_lock)
@@ -176,9 +185,9 @@ class Oracle:
         if found.in_transaction != model.in_transaction:
             raise Difference("in_transaction after a conflict", step, found, model.in_transaction)
 
-    def _begin(self, model):
-        model.sqlite.execute("BEGIN")
-        self._transactions[model].history.append((BEGIN, None, 0))
+    def _begin(self, model, step=BEGIN):
+        model.begin(step)
+        self._transactions[model].history.append((step, None, 0))
 
     def _check_result(self, model, step, found):
         transaction = self._transactions[model]
@@ -192,7 +201,7 @@ class Oracle:
             self._bring_up_to_date(model, step, found)
         if not model.in_transaction and model.begins_early(step, found):
             self._tally.accept(Accepted.EARLY_BEGIN)
-            self._begin(model)
+            self._begin(model, EARLY_BEGIN)
         was_open, total = model.in_transaction, model.counters()[1]
         repeated = step if was_open or found.error else model.as_repeated_in_a_replay(step)
         expected = model.run(step)
@@ -245,7 +254,7 @@ class Oracle:
         mismatch = self._rerun(model)
         if mismatch is None:
             self._tally.accept(Accepted.REPLAYED if transaction.was_disrupted and has_effect else Accepted.MOVED)
-        elif not found.error:
+        elif not found.error and (has_effect or step.kind != "many" or step.values):  # no sets, no write
             aspect = "replay with other results" if has_effect else "write after an outdated read"
             raise Difference(aspect, step, found, mismatch)
 
@@ -294,6 +303,6 @@ class Oracle:
     def _explains_reads(self, snapshot, transaction):
         ignored = ("total_changes", "in_transaction", "rowcount")
         steps = [(step, seen) for step, seen, _ in transaction.history]
-        opening = max((at for at, (step, _) in enumerate(steps) if step is BEGIN), default=0)
+        opening = max((at for at, (step, _) in enumerate(steps) if step is BEGIN or step is EARLY_BEGIN), default=0)
         reads = [(step, seen) for step, seen in steps[opening:] if step.kind == "read"]
         return not any(seen.differences(snapshot.run(step), ignored) for step, seen in reads)

@@ -24,6 +24,8 @@ from tests.session.interleaving.interfaces import Product
 pytestmark = pytest.mark.process
 
 QUICK_SEEDS = range(21)
+# A pragma and a BEGIN in an early transaction, no parameter sets after an outdated read, and a blob under query_only.
+RARE_PROGRAMS = ((5016, "blocking"), (5033, "asyncio"), (5050, "redirected"), (5067, "blocking"))
 QUICK_SHRINK_RUNS = 20
 MIN_KNOWN_FAULTS = 13
 CONTROL_TIMEOUT_S = 3600
@@ -46,6 +48,8 @@ def test_interleaved_programs_match_sqlite3(product):
     campaign = Campaign(product, QUICK_SHRINK_RUNS)
     for seed in QUICK_SEEDS:  # two interfaces for each seed reach more combinations of features than all would
         campaign.run(seed, [INTERFACES[(seed + offset) % len(INTERFACES)] for offset in (0, 3)])
+    for seed, interface in RARE_PROGRAMS:
+        campaign.run(seed, [interface])
     require_no_difference(campaign)
 
 
