@@ -156,14 +156,18 @@ class ModelConnection:
             self._early = None
         elif step.kind in ("begin", "savepoint"):
             self._early.steps.append(step)
-        elif is_plain_write and not self._sends_nothing(step, outcome) and self._compiles(step.sql):
+        elif is_plain_write and not self._sends_nothing(step, outcome) and self._has_compiled(step, outcome):
             self._early.steps.append(PLAIN_WRITE)
 
-    def _compiles(self, sql):
+    def _has_compiled(self, step, outcome):
+        if outcome.error != sqlite3.SQLITE_ERROR:
+            return True
+        counters = self.counters()
         try:
-            self.sqlite.execute(f"EXPLAIN {sql}").close()
+            self.sqlite.execute(f"EXPLAIN {step.sql}").close()
         except sqlite3.Error as error:
             return isinstance(error, sqlite3.ProgrammingError)  # only its parameters are missing
+        self.set_counters(*counters)  # EXPLAIN resets changes()
         return True
 
     def _failure_to_open_blob(self, step):
