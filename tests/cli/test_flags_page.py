@@ -202,7 +202,6 @@ def test_sections_accept_etcds_keys(tmp_path: Path) -> None:
     assert {flag for keys in SECTIONS.values() for flag in keys.values()} <= known()
     path = tmp_path / "bad.yml"
     for content in (
-        "client-transport-security: {client-cert-aut: true}",
         "peer-transport-security: yes",
         "nmae: x",
         "[1, 2]",

@@ -95,6 +95,7 @@ REFUSED = {
     "snapshot-count: !!python/name:os.system\n": "line 1: invalid YAML: could not determine",
     "corrupt-check-time: 30\n": "line 1: corrupt-check-time: 30 has no unit",
     "peer-transport-security:\n  client-cert-aut: true\n": "line 2: unknown setting 'client-c",
+    "client-transport-security: {client-cert-aut: true}\n": "line 1: unknown setting 'client-c",
     "peer-transport-security:\n  auto-tls: maybe\n": "line 2: auto-tls: expected true or false, but got 'maybe'",
     "heartbeat-interval: 500\nelection-timeout: 600\n": "line 2: election-timeout: 600 ms must be",
     "name: 'a\n": "line 2: invalid YAML: ",
