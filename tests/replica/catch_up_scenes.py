@@ -25,6 +25,9 @@ async def fill(cluster, share=0.75):
     await put_many(leader_of(cluster), "data", 30, DATA_BYTES // 30)
     await trim_logs(cluster, "first")
     await asyncio.sleep(1.0)
+    if any(member.disk.used_bytes() > 1.5 * DATA_BYTES for member in cluster.members):
+        await trim_logs(cluster, "second")  # a follower has appended the small entries to a segment of large ones
+        await asyncio.sleep(1.0)
     for member in cluster.members:
         member.disk.capacity = int((member.disk.used_bytes() + member.log.bytes_to_preallocate) / share)
         assert member.disk.free_bytes("/") < DATA_BYTES
