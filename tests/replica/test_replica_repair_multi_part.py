@@ -54,6 +54,7 @@ def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path:
         deafen_after_snapshot(cluster, behind)
         await cluster.wait_for(lambda: pending_part_count(behind), "the snapshot to be installed")
         await other.crash()
+        await cluster.wait_for(lambda: not behind.sink.is_installing, "the removal of the replaced files")
         assert parts_files(behind)
         (path,) = [
             one for one in behind.disk.files() if "/app-" in one and one.endswith(".sqlite") and "+parts" not in one
