@@ -168,8 +168,10 @@ def test_reclaim_names_a_full_disk_that_keeps_the_alarm_active(cli: Command, tmp
         server.launcher = "unshare", "--mount", "sh", "-c", on_small_disk, "sh"
         server.start(command=[*server.command, f"--data-dir={tmp_path}/member"])
         write_history(server)
+        server.pause()  # it may be preallocating its log
         with open(f"/proc/{server.pid}/root{tmp_path}/other", "wb") as other:
             os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(other.name).free - (2 << 20))
+        server.resume()
         eventually(lambda: server.client.status().errors, "the alarm")
         assert "many/" in cli(server, "usage")
         assert "docs/disk-space.md" in cli(server, "reclaim", "--wait=0", code=1)
