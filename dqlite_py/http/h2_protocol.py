@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -414,8 +415,8 @@ class H2Protocol(asyncio.Protocol):
             )
             head.cached_parse = call_head
         method, window = call_head.method, call_head.window
-        is_full = window is not None and window.open_calls >= window.limit
-        if is_full and try_to_shed(self.connection, config.grpc, stream, call_head):
+        is_limited = window is not None and window.limit < math.inf
+        if is_limited and try_to_shed(self.connection, config.grpc, stream, call_head):
             return
         kind = RejectedCall if method is None else CALL_CLASS_BY_KIND[method.kind]
         self._has_fast_path_calls |= method is not None and method.fast_path is not None

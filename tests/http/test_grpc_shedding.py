@@ -124,6 +124,15 @@ def test_a_burst_that_is_in_time_without_shedding_is_served(seed, disturbance):
         assert burst == {Code.OK: 60}
 
 
+def test_an_excessive_burst_does_not_limit_the_next_one():
+    def loads(store, peer, _other):
+        return store.load(peer, 130, 0.01), store.load(peer, 64, 0.01, after_s=1.5)
+
+    excessive, following = play(1, loads)
+    assert excessive[Code.DEADLINE_EXCEEDED]
+    assert following == {Code.OK: 64}
+
+
 def test_refusals_end_although_bursts_near_the_capacity_follow_an_overload():
     def loads(store, peer, _other):
         return store.overload(peer, 3), *(store.load(peer, 32, 0.01, after_s=3 + 0.45 * n) for n in range(20))

@@ -567,7 +567,7 @@ def _status_fields(code: Code, text: str, reason: str) -> list[tuple[bytes, byte
 
 
 def try_to_shed(connection: H2Connection, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> bool:
-    """End a new stream if its full window refuses the call, and return whether it did.
+    """End a new stream if its window refuses the call, and return whether it did.
 
     A refusal must cost far less than a call, so it creates no call object and does not wait for the message.
     """

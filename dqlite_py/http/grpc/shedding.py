@@ -24,23 +24,34 @@ class CallWindow:
 
     There is no limit before that, so a burst that can be served in time is never refused, and no client
     can cause the refusal of another connection's calls. Each success raises the limit, and it ends when no
-    call was refused for one timeout. Refusals therefore cannot sustain themselves.
+    call was refused for one timeout, or none was open for a quarter of it.
     """
 
-    __slots__ = ("_refused_s", "_resumed_s", "_served_s", "limit", "limited_s", "open_calls", "served_calls")
+    __slots__ = (
+        "_ended_s",
+        "_refused_s",
+        "_resumed_s",
+        "_served_s",
+        "limit",
+        "limited_s",
+        "open_calls",
+        "served_calls",
+    )
 
     def __init__(self) -> None:
         self.open_calls = 0  # the caller counts each admitted call
         self.served_calls = 0
         self.limit = math.inf
         self.limited_s = -math.inf  # when the limit was last lowered
-        self._refused_s = self._served_s = -math.inf
+        self._refused_s = self._served_s = self._ended_s = -math.inf
         self._resumed_s = -math.inf  # the first success after a pause
 
     def refuses(self, now_s: float, timeout_s: float) -> bool:
-        """Decide on a new call. Call this only if ``open_calls`` has reached ``limit``."""
-        if now_s - self._refused_s > timeout_s:
+        """Decide on a new call. Without a ``limit``, the caller can skip this."""
+        is_idle = not self.open_calls and now_s - self._ended_s > timeout_s / 4
+        if is_idle or now_s - self._refused_s > timeout_s:
             self.limit = math.inf
+        if self.open_calls < self.limit:
             return False
         self._refused_s = now_s
         return True
@@ -48,6 +59,7 @@ class CallWindow:
     def on_call_ended(self, code: Code, now_s: float, age_s: float, timeout_s: float, served_before: int) -> None:
         """Record the end of an admitted call. ``served_before`` is the value of ``served_calls`` at its start."""
         self.open_calls -= 1
+        self._ended_s = now_s
         if code is Code.OK:
             if now_s - self._served_s > timeout_s / 2:
                 self._resumed_s = now_s
@@ -58,11 +70,10 @@ class CallWindow:
             self._on_expired(now_s, now_s - age_s, timeout_s, self.served_calls - served_before)
 
     def _on_expired(self, now_s: float, started_s: float, timeout_s: float, served_meanwhile: int) -> None:
-        """Lower the limit. Only a long queue starts one; a stall or an election does not."""
+        """Lower the limit if a queue has made the call late, and not a stall or an election."""
         has_stalled = now_s - self._served_s > timeout_s / 2 or self._resumed_s - started_s > timeout_s / 2
         is_queue_long = MIN_SERVED_CALLS <= served_meanwhile < 2 * self.open_calls
-        is_limited = now_s - self._refused_s <= timeout_s
-        if started_s > self.limited_s and (is_limited or (is_queue_long and not has_stalled)):
+        if started_s > self.limited_s and not has_stalled and (is_queue_long or self.limit < math.inf):
             self.limit = max(served_meanwhile, MIN_SERVED_CALLS) * _INITIAL_SHARE
             self.limited_s = self._refused_s = now_s
 
