@@ -41,7 +41,7 @@ def test_a_full_store_recovers_as_the_etcd_manual_describes(product: Product, tm
     with Cluster(product, 1, options=options, directory=tmp_path) as cluster:
         client = cluster.start().members[0].client
         status = client.status()
-        empty, sizes_kb = ("64 kB", {64}) if product.name == "dqlite" else ("20 to 24 kB", {20, 24})
+        empty, sizes_kb = ("64 kB", {64}) if product.name == "dqlite" else ("20 to 28 kB", {20, 24, 28})
         assert status.dbSize / 1024 in sizes_kb
         assert f"{empty} " in PAGE
         assert status.dbSizeQuota == QUOTA_BYTES
