@@ -22,8 +22,8 @@ _MIN_EXPIRED_AGE: Final = 0.75  # of the timeout; a client's reset can arrive be
 class CallWindow:
     """Limits the open calls of one connection that have similar timeouts, after one of them has expired in a queue.
 
-    There is no limit before that, so a burst that can be served in time is never refused, and no client
-    can cause the refusal of another connection's calls. Each success raises the limit, and it ends when no
+    There is no limit before that, so a connection whose calls all meet their deadlines gets no
+    refusal, even if those of other connections expire. Each success raises the limit, and it ends when no
     call was refused for one timeout, or none was open for a quarter of it.
     """
 
