@@ -77,6 +77,9 @@ def open_configured(
         if is_malformed:
             connection.execute("PRAGMA writable_schema=RESET")
         connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
+        # SQLite allocates 20 pages at the first read. They would count against the statements' memory
+        # budget, although most readers of a database are never used.
+        connection.release_memory()
     except BaseException:
         connection.close()  # a retained traceback would keep it open, and the wal-index too
         raise

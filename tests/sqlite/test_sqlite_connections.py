@@ -49,6 +49,16 @@ def test_every_connection_is_configured(tmp_path: Path, again: bool) -> None:
     database.close()
 
 
+def test_an_unused_connection_holds_no_page_cache(tmp_path: Path) -> None:
+    database = create(tmp_path, "one")
+    database.close_idle_connections()
+    before_bytes = apsw.memory_used()
+    database.ensure_connections()
+    used_bytes = apsw.memory_used() - before_bytes
+    assert used_bytes / len(everyone(database)) < 120_000  # about 75 kB, and 160 kB with a page cache
+    database.close()
+
+
 def test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_path: Path) -> None:
     class MainFile(apsw.VFSFile):
         def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
