@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
+from dqlite_py.pb import sql_pb2
 from harness.processes import Cluster
 
 _DATABASE_NUMBERS = itertools.count()
@@ -29,9 +31,15 @@ def shared_cluster(_running_cluster: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def database_name() -> str:
-    """A name for a database that no other test uses."""
-    return f"shared{next(_DATABASE_NUMBERS)}"
+def database_name(shared_cluster: Cluster) -> Iterator[str]:
+    """A name for a database that no other test uses.
+
+    The database is dropped afterwards, because its connections would use the SQL memory of later tests.
+    """
+    name = f"shared{next(_DATABASE_NUMBERS)}"
+    yield name
+    with closing(shared_cluster.members[0].connect()) as client:
+        client.call(sql_pb2.DropDatabaseRequest(name=name, if_exists=True), timeout_s=60)
 
 
 @pytest.fixture
