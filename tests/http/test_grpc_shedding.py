@@ -133,6 +133,18 @@ def test_an_excessive_burst_does_not_limit_the_next_one():
     assert following == {Code.OK: 64}
 
 
+def test_a_connection_does_not_count_as_idle_while_the_event_loop_is_blocked():
+    async def burst_behind_a_slow_callback(store, peer):
+        await asyncio.sleep(1.05)
+        asyncio.get_running_loop().stall(0.45)
+        return await store.load(peer, 130, 0)
+
+    def loads(store, peer, _other):
+        return store.load(peer, 130, 0.01), burst_behind_a_slow_callback(store, peer)
+
+    assert play(1, loads)[1].keys() == {Code.OK, Code.RESOURCE_EXHAUSTED}
+
+
 def test_refusals_end_although_bursts_near_the_capacity_follow_an_overload():
     def loads(store, peer, _other):
         return store.overload(peer, 3), *(store.load(peer, 32, 0.01, after_s=3 + 0.45 * n) for n in range(20))

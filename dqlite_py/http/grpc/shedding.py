@@ -7,6 +7,7 @@ for flow control in the client.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from typing import Final
 
@@ -16,6 +17,7 @@ MIN_SERVED_CALLS: Final = 16  # fewer successes within a timeout say little abou
 # The limit starts at this share of the calls that succeed within one timeout. Refusals take capacity too.
 _INITIAL_SHARE: Final = 1 / 3
 _GROWTH_PER_SUCCESS: Final = 1 / 20
+_IDLE_STEPS: Final = 4
 _MIN_EXPIRED_AGE: Final = 0.75  # of the timeout; a client's reset can arrive before the server's timer fires
 
 
@@ -28,7 +30,7 @@ class CallWindow:
     """
 
     __slots__ = (
-        "_ended_s",
+        "_idle_timer",
         "_refused_s",
         "_resumed_s",
         "_served_s",
@@ -43,13 +45,16 @@ class CallWindow:
         self.served_calls = 0
         self.limit = math.inf
         self.limited_s = -math.inf  # when the limit was last lowered
-        self._refused_s = self._served_s = self._ended_s = -math.inf
+        self._refused_s = self._served_s = -math.inf
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._resumed_s = -math.inf  # the first success after a pause
 
     def refuses(self, now_s: float, timeout_s: float) -> bool:
         """Decide on a new call. Without a ``limit``, the caller can skip this."""
-        is_idle = not self.open_calls and now_s - self._ended_s > timeout_s / 4
-        if is_idle or now_s - self._refused_s > timeout_s:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        if now_s - self._refused_s > timeout_s:
             self.limit = math.inf
         if self.open_calls < self.limit:
             return False
@@ -59,7 +64,6 @@ class CallWindow:
     def on_call_ended(self, code: Code, now_s: float, age_s: float, timeout_s: float, served_before: int) -> None:
         """Record the end of an admitted call. ``served_before`` is the value of ``served_calls`` at its start."""
         self.open_calls -= 1
-        self._ended_s = now_s
         if code is Code.OK:
             if now_s - self._served_s > timeout_s / 2:
                 self._resumed_s = now_s
@@ -68,6 +72,18 @@ class CallWindow:
             self.limit += _GROWTH_PER_SUCCESS
         elif code in (Code.DEADLINE_EXCEEDED, Code.CANCELLED) and age_s >= _MIN_EXPIRED_AGE * timeout_s:
             self._on_expired(now_s, now_s - age_s, timeout_s, self.served_calls - served_before)
+        if not self.open_calls and self.limit < math.inf:
+            self._end_limit_after(_IDLE_STEPS, timeout_s / 4 / _IDLE_STEPS)
+
+    def _end_limit_after(self, steps: int, step_s: float) -> None:
+        """End the limit unless a call arrives first.
+
+        On a busy event loop, a connection that has not been read looks idle. The loop polls between two steps.
+        """
+        if steps:
+            self._idle_timer = asyncio.get_running_loop().call_later(step_s, self._end_limit_after, steps - 1, step_s)
+        else:
+            self.limit = math.inf
 
     def _on_expired(self, now_s: float, started_s: float, timeout_s: float, served_meanwhile: int) -> None:
         """Lower the limit if a queue has made the call late, and not a stall or an election."""
