@@ -81,7 +81,7 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
         except OSError as error:
             raise InterfaceError(f"cannot read the TLS file {path}: {error.strerror}") from None
     try:
-        context = verifying_context(ca_file=settings.cafile or None)
+        context = verifying_context(ca_file=settings.cafile or None, may_log_keys=True)
         if settings.certfile:
             context.load_cert_chain(settings.certfile, settings.keyfile)
     except ssl.SSLError as error:

@@ -143,7 +143,7 @@ def _connect_mysql(driver: Any, server: MySqlEndpoint, tls: DatastoreTlsFiles) -
 
 def _tls_context(tls: DatastoreTlsFiles, *, verify: bool) -> ssl.SSLContext:
     try:
-        context = verifying_context(ca_file=tls.cafile or None)
+        context = verifying_context(ca_file=tls.cafile or None, may_log_keys=True)
         if tls.certfile:
             context.load_cert_chain(tls.certfile, tls.keyfile)
     except OSError as error:

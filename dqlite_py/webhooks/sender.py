@@ -47,7 +47,7 @@ class RequestFailed(DeliveryFailed):
 
 def tls_context(ca_pem: str) -> ssl.SSLContext:
     """Return a context that trusts these CAs, or the system's if there are none. Blocks; raises SSLError."""
-    return verifying_context(ca_pem=ca_pem or None)
+    return verifying_context(ca_pem=ca_pem or None, may_log_keys=True)
 
 
 class HttpSender:

@@ -6,6 +6,7 @@ import ast
 import io
 import ssl
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -73,6 +74,22 @@ def test_the_trust_settings_of_openssl_apply(client: str, option: str, tmp_path:
     openssl = require_program("openssl", "openssl")
     subprocess.run([openssl, "x509", "-in", ca.path, option, "serverAuth", "-out", file], check=True)
     assert bool(failure(client, file, ca.issue("server"))) == (option == "-addreject")
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_sslkeylogfile_applies_except_to_members(client: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ca, log = Authority(tmp_path), tmp_path / "keys.log"
+    log.touch()
+    monkeypatch.setenv("SSLKEYLOGFILE", str(log))
+    assert failure(client, ca.path, ca.issue("server")) == ""
+    assert ("TRAFFIC_SECRET" in log.read_text()) == (client != "member")
+
+
+def test_a_python_that_ignores_its_environment_logs_no_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "keys.log"))
+    code = "from dqlite_py.system.tls import trust; trust.verifying_context(may_log_keys=True)"
+    subprocess.run([sys.executable, "-E", "-c", code], cwd=REPOSITORY, check=True)
+    assert not (tmp_path / "keys.log").exists()
 
 
 def test_an_empty_bundle_does_not_select_the_cas_of_the_system() -> None:

@@ -226,7 +226,8 @@ def _restart() -> None:
 
 def _download() -> bytes:
     try:
-        with urlopen(INSTALLER_URL, timeout=_DOWNLOAD_TIMEOUT_S, context=verifying_context()) as response:
+        context = verifying_context(may_log_keys=True)
+        with urlopen(INSTALLER_URL, timeout=_DOWNLOAD_TIMEOUT_S, context=context) as response:
             return bytes(response.read())
     except (OSError, HTTPException) as error:
         raise StartRefused(

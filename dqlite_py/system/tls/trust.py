@@ -6,7 +6,9 @@ this module, which must therefore work on every operating system.
 
 from __future__ import annotations
 
+import os
 import ssl
+import sys
 from contextlib import suppress
 from typing import Final
 
@@ -22,11 +24,15 @@ def verifying_context(
     ca_file: str | None = None,
     ca_pem: str | None = None,
     check_hostname: bool = True,
+    may_log_keys: bool = False,
     context_class: type[ssl.SSLContext] = ssl.SSLContext,
 ) -> ssl.SSLContext:
     """Return a client context that trusts the CAs in ``ca_file`` or ``ca_pem``, or the system's if both are None.
 
-    The call blocks. Raises OSError, which includes ssl.SSLError, if the CAs cannot be loaded, and
+    With ``may_log_keys``, SSLKEYLOGFILE applies as in Python's default context. Connections between
+    members must not set it.
+
+    The call blocks. Raises OSError, which includes ssl.SSLError, if a file or a CA is unusable, and
     ValueError if ``ca_pem`` is empty.
     """
     context = context_class(ssl.PROTOCOL_TLS_CLIENT)
@@ -39,6 +45,8 @@ def verifying_context(
         context.load_verify_locations(cadata=ca_pem)
     if ca_file is None and ca_pem is None:
         context.load_default_certs()
+    if may_log_keys and not sys.flags.ignore_environment and (key_log := os.environ.get("SSLKEYLOGFILE")):
+        context.keylog_filename = key_log
     return context
 
 
