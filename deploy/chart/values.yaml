@@ -91,5 +91,5 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# Replaces the chart's name or alias in names and labels. Do not change it after the installation.
+# Replaces dqlite-py in names and labels. Do not change it after the installation.
 nameOverride: ""

@@ -137,6 +137,47 @@ def parent_chart(folder: Path, *aliases: str, chart: Path = CHART) -> Path:
     return folder
 
 
+def first_chart(folder: Path) -> Path:
+    """Unpack the chart of version 0.4.0."""
+    archive = subprocess.check_output(["git", "archive", "--prefix=old/", released.FOURTH, "deploy"], cwd=REPOSITORY)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    return folder / "old/deploy/chart"
+
+
+def selectors(objects: list[Any]) -> dict[tuple[str, str], Any]:
+    """Return the selector, or None, of each lasting object by its kind and name."""
+    lasting = (one for one in objects if one["kind"] != "Job")
+    return {(one["kind"], one["metadata"]["name"]): one.get("spec", {}).get("selector") for one in lasting}
+
+
+@pytest.mark.parametrize("name", ["default", "minimal"])
+@pytest.mark.parametrize("secret", ["", "credentials"])
+def test_a_sole_alias_renders_the_names_of_the_first_chart(name: str, secret: str, tmp_path: Path) -> None:
+    values = {"orders": VALUES[name] | {"existingSecret": secret}, "unused": {"enabled": False}}
+    old = parent_chart(tmp_path / "first", "orders", "unused", chart=first_chart(tmp_path))
+    new = parent_chart(tmp_path / "second", "orders", "unused")
+    assert selectors(rendered(values, chart=new)) == selectors(rendered(values, chart=old))
+
+
+@pytest.mark.parametrize("added", ["accounts", "sessions"])
+def test_a_further_alias_cannot_rename_a_rendered_cluster(added: str, tmp_path: Path) -> None:
+    chart, values = parent_chart(tmp_path, "orders", added), {"orders": {"existingSecret": "credentials"}}
+    assert "set nameOverride" in template(values, chart=chart).stderr
+    objects = rendered(values | {added: {"nameOverride": added}}, chart=chart)
+    assert {name for kind, name in selectors(objects) if kind == "StatefulSet"} == {"shop-dqlite-py", f"shop-{added}"}
+
+
+@pytest.mark.parametrize("override", ["", "storefront"])
+def test_a_parent_chart_can_include_the_name_of_the_service(override: str, tmp_path: Path) -> None:
+    chart = parent_chart(tmp_path, "orders")
+    (chart / "templates").mkdir()
+    (chart / "templates/own.yaml").write_text(
+        'kind: Own\nhost: {{ include "dqlite-py.name" . }}\noverride: {{ quote .Values.nameOverride }}'
+    )
+    own = only("Own", rendered({"nameOverride": override}, chart=chart))
+    assert (own["host"], own["override"]) == ("shop-dqlite-py", override)
+
+
 def test_each_enabled_alias_gets_objects_of_its_own(tmp_path: Path) -> None:
     chart = parent_chart(tmp_path, "orders", "User_data", "unused")
     objects = rendered({"orders": {"enabled": True}, "unused": {"enabled": False}}, chart=chart)
@@ -163,18 +204,27 @@ def test_the_members_get_the_service_account_labels_and_annotations() -> None:
 
 @pytest.mark.process
 def test_releases_of_the_first_chart_are_upgraded_in_place(cluster: Kubernetes) -> None:
-    archive = subprocess.check_output(["git", "archive", "--prefix=old/", released.FOURTH, "deploy"], cwd=REPOSITORY)
-    subprocess.run(["tar", "-x"], input=archive, cwd=cluster.folder, check=True)
-    parent_chart(cluster.folder / "first", "orders", chart=cluster.folder / "old/deploy/chart")
+    parent_chart(cluster.folder / "first", "orders", chart=first_chart(cluster.folder))
     parent_chart(cluster.folder / "second", "orders")
     parent_chart(cluster.folder / "third", "orders", "sessions")
     cluster.shell("helm install plain old/deploy/chart --set image.repository=a; helm install parent ./first")
     state = "kubectl get statefulsets,secrets plain-dqlite-py parent-dqlite-py -o 'jsonpath={..uid} {..data}'"
     before = cluster.shell(state)
+    assert "set nameOverride" in cluster.shell("! helm upgrade parent ./third 2>&1")
     cluster.shell("helm upgrade plain deploy/chart --reuse-values; helm upgrade parent ./second")
     cluster.shell("helm upgrade parent ./third; kubectl get statefulset parent-sessions")
     assert cluster.shell(state) == before
     cluster.shell("helm rollback plain 1 --no-hooks")
+    assert cluster.shell(state) == before
+
+
+@pytest.mark.process
+def test_a_cluster_keeps_its_names_when_the_other_alias_is_disabled(cluster: Kubernetes) -> None:
+    parent_chart(cluster.folder / "pair", "orders", "sessions")
+    cluster.shell("helm install pair ./pair")
+    state = "kubectl get statefulset pair-orders -o 'jsonpath={..uid}'"
+    before = cluster.shell(state)
+    cluster.shell("helm upgrade pair ./pair --set sessions.enabled=false")
     assert cluster.shell(state) == before
 
 

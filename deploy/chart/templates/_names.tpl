@@ -1,27 +1,52 @@
-{{/* The name of the StatefulSet, unless the chart has an alias or a nameOverride. */}}
+{{/* The name of the StatefulSet, unless there is a nameOverride or the release has several clusters. */}}
 {{- define "dqlite-py.defaultName" -}}
 {{ ternary .Release.Name (printf "%s-dqlite-py" .Release.Name) (contains "dqlite-py" .Release.Name) }}
 {{- end -}}
 
 {{/*
-The name that distinguishes several dependencies on this chart. Version 0.4.0 ignored an alias, and a
-cluster that it installed must keep the names of its volumes. The members' ConfigMap reveals such a
-cluster even after an uninstallation. The result is stored, because each lookup is a request.
+Takes the context and a StatefulSet's name. Returns the alias that installed that cluster in this release,
+"?" if version 0.4.0 did, or nothing. The members' ConfigMap reveals a cluster even after an uninstallation.
+*/}}
+{{- define "dqlite-py.owner" -}}
+{{- $release := (first .).Release -}}
+{{- $found := lookup "apps/v1" "StatefulSet" $release.Namespace (last .) | default (lookup "v1" "ConfigMap" $release.Namespace (printf "%s-members" (last .))) -}}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" $found) $release.Name -}}
+{{- dig "metadata" "annotations" "dqlite-py/chart" "?" $found -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The default of nameOverride under an alias. Another name means other volumes, so a cluster that Helm finds
+keeps its name, and a sole dependency ignores its alias, as in version 0.4.0. Tools that only render the
+templates find no cluster. They need existingSecret, so the name is never guessed if that is set.
+*/}}
+{{- define "dqlite-py.nameUnderAlias" -}}
+{{- $alias := .Chart.Name | lower | replace "_" "-" -}}
+{{- $defaultOwner := include "dqlite-py.owner" (list . (include "dqlite-py.defaultName" .)) -}}
+{{- if eq .Chart.Name (include "dqlite-py.owner" (list . (printf "%s-%s" .Release.Name $alias))) -}}
+{{- $alias -}}
+{{- else if or (eq .Chart.Name $defaultOwner) (le (int .Release.dqlitePyCount) 1) -}}
+dqlite-py
+{{- else if or .Values.existingSecret (eq $defaultOwner "?") -}}
+{{- fail (printf "cannot tell which dependency on dqlite-py owns the cluster %s, if it exists: set nameOverride for each dependency that you are adding, and for no other" (include "dqlite-py.defaultName" .)) -}}
+{{- else -}}
+{{- $alias -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The name that distinguishes several dependencies on this chart. It is stored, because each lookup is a
+request. A parent chart may include these templates with its own context, whose values do not apply.
 */}}
 {{- define "dqlite-py.chartName" -}}
-{{- if not .Values.nameOverride -}}
-{{- $name := .Chart.Name | lower | replace "_" "-" -}}
-{{- if ne $name "dqlite-py" -}}
-{{- $default := include "dqlite-py.defaultName" . -}}
-{{- $found := lookup "apps/v1" "StatefulSet" .Release.Namespace $default | default (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" $default)) -}}
-{{- $isOfRelease := eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" $found) .Release.Name -}}
-{{- if and $isOfRelease (eq (dig "metadata" "annotations" "dqlite-py/chart" .Chart.Name $found) .Chart.Name) -}}
-{{- $name = "dqlite-py" -}}
+{{- if and .Chart (index .Chart.Annotations "dqlite-py/is-own-chart") -}}
+{{- if and (not .Values.nameOverride) (ne .Chart.Name "dqlite-py") -}}
+{{- $_ := set .Values "nameOverride" (include "dqlite-py.nameUnderAlias" .) -}}
 {{- end -}}
+{{- .Values.nameOverride | default "dqlite-py" -}}
+{{- else -}}
+dqlite-py
 {{- end -}}
-{{- $_ := set .Values "nameOverride" $name -}}
-{{- end -}}
-{{- .Values.nameOverride -}}
 {{- end -}}
 
 {{/* The name of the StatefulSet and of the client Service, and the prefix of all other names. */}}
