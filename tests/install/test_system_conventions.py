@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.installer import debian_policy
+from dqlite_py.cli.installer import debian_policy, plan
+from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.steps import execute
 from harness.systemd.machine import INSTALL, SystemdMachine
 from tests.install.services import refusal
@@ -39,6 +40,21 @@ def test_the_policy_applies_to_changes_of_state_under_dpkg(
         said, ran = capfd.readouterr()
         assert ran.split() == [verb] * (verb in allowed)
         assert (f"systemctl {verb} a.service" in said) == (verb not in allowed)
+
+
+def test_a_forbidden_restart_warns_of_the_replaced_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    policy = tmp_path / "policy-rc.d"
+    policy.write_text("exit 101")
+    policy.chmod(0o755)
+    monkeypatch.setattr(debian_policy, "POLICY_PROGRAM", str(policy))
+    monkeypatch.setenv("DPKG_MAINTSCRIPT_PACKAGE", "dqlite-py")
+    monkeypatch.setattr(plan, "execute", lambda *_, **__: pytest.fail("the unit was restarted"))
+    plan._restart(Layout(), "try-restart", None)
+    said, warned = capfd.readouterr()
+    assert "systemctl try-restart dqlite-py.service" in said
+    assert "SQL over HTTP" in warned
 
 
 @pytest.mark.process

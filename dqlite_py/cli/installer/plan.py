@@ -159,6 +159,10 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
     if is_skipped_by_policy(verb, layout.unit):
+        warn(
+            f"if {layout.unit} is running, restart it soon: its program files were replaced, so features that "
+            "it has not used since its start can fail, such as SQL over HTTP or backups"
+        )
         return
     journal = f"journalctl -u {layout.name}"
     action = f"Starting {layout.unit}" if verb == "restart" else f"Restarting {layout.unit} if it runs,"
