@@ -80,6 +80,7 @@ def run(product_name: str, **fields: object) -> None:
 @click.option("--core", is_flag=True, help="Run only the core cells, as `make jepsen` does.")
 @click.option("--resume/--no-resume", default=True, show_default=True)
 @click.option("--again-failed", is_flag=True, help="Repeat the cells whose result is not valid.")
+@click.option("--require-all", is_flag=True, help="Fail if a cell cannot run on this machine or product.")
 @click.option("--parallel", default=PARALLEL, show_default=True, help="Number of concurrent cells.")
 @click.option("--clients", default=Options.clients, show_default=True)
 @click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations per second.")
@@ -93,6 +94,7 @@ def matrix(
     core: bool,
     resume: bool,
     again_failed: bool,
+    require_all: bool,
     parallel: int,
     **fields: object,
 ) -> None:
@@ -103,7 +105,12 @@ def matrix(
     options = Options(workload="", product=product_name, **fields)  # type: ignore[arg-type]
     outcomes = Matrix(options, parallel, resume, again_failed, click.echo).run(chosen)
     click.echo(table_of(outcomes))
-    sys.exit(0 if all_valid(outcomes) else 1)
+    if not all_valid(outcomes):
+        sys.exit(1)
+    missing = [cell.name for cell, each in zip(chosen, outcomes, strict=True) if "skipped" in each and not cell.reason]
+    if require_all and missing:
+        click.echo(f"cannot run these required cells, for the reasons above: {', '.join(missing)}", err=True)
+        sys.exit(CANNOT_RUN_EXIT)
 
 
 @main.command()

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from jepsen import __main__ as command_line
 from jepsen import cell_runner as cell_module
 from jepsen import matrix as matrix_module
 from jepsen.matrix import CORE_PAIRS, Cell, Matrix, select_cells
@@ -145,6 +148,19 @@ def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
     bench.calls()
     assert verdicts_of(bench.run({"kv": "valid", "set": "valid"})) == ["valid"] * 3
     assert bench.calls() == ["kv.none"]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "flags", "exit_code"),
+    [("cannot", [], 0), ("cannot", ["--require-all"], CANNOT_RUN_EXIT), ("valid", ["--require-all"], 0)],
+)
+def test_a_cell_that_cannot_run_fails_only_a_matrix_that_requires_all(
+    bench: ScriptedMatrix, monkeypatch: pytest.MonkeyPatch, verdict: str, flags: list[str], exit_code: int
+) -> None:
+    monkeypatch.setattr(command_line, "Matrix", partial(Matrix, commit="c1"))
+    (bench.directory / "verdicts").write_text(json.dumps({"kv": verdict}))
+    cells = ["--workload=kv", "--nemesis=none", "--nemesis=certificates"]  # the second pair has no meaning
+    assert CliRunner().invoke(command_line.matrix, [*cells, *flags]).exit_code == exit_code
 
 
 def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: ScriptedMatrix) -> None:

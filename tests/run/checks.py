@@ -28,6 +28,8 @@ TARGETS_WITHOUT_MARKDOWN: Final = ("alchemy", "diff", "django", "jepsen", "noisy
 NIGHTLY_PROCESSES: Final = {"tests/tools": 1, "tests/install": 2}
 # With --long, some quick tests also do more, so the quick tests run here too.
 RUNNER: Final = (sys.executable, "-m", "tests.run", "--long", "--allowed-skips=tests/run/release-skips")
+# Jepsen's stored outcomes include failures, and outlast changes to the tester and uncommitted changes to the server.
+WHOLE_MATRIX: Final = "--no-resume --require-all"
 
 _MARKDOWN: Final = re.compile(r"""\.md["']|mkdocs""")
 _FROM_IMPORT: Final = re.compile(r"^\s*from (tests[\w.]*) import (\([^)]*|.*)", re.MULTILINE)
@@ -53,7 +55,7 @@ def release_checks(root: Path) -> Checks:
         **_targets("lint", "docs"),
         **_tests(root, variables, ("--seeds=3", "--no-nightly"), {}),
         **_target("k3s", "K3S=--no-nightly", "K3S_STEPS=failover"),
-        **_target("jepsen", "SECONDS_A_CELL=30"),
+        **_target("jepsen", "SECONDS_A_CELL=30", f"MATRIX={WHOLE_MATRIX}"),
         **_target("diff", "DIFF=--minutes=1 --seed=1"),
         **_targets("lowest", "alchemy", "kubernetes"),
     }
@@ -65,7 +67,7 @@ def nightly_checks(root: Path, seed: int) -> Checks:
     return {
         **_tests(root, variables, (f"--seed-offset={seed}",), NIGHTLY_PROCESSES),
         **_target("k3s", "K3S=", "K3S_STEPS="),
-        **_target("jepsen", f"MATRIX=--seed={seed} --no-resume"),
+        **_target("jepsen", f"MATRIX=--seed={seed} {WHOLE_MATRIX}"),
         **_target("diff", f"DIFF=--seed={seed}"),
         **_target("sim", f"FIRST_SEED={seed}"),
         **_target("noisy", f"NOISY=--seed={seed}"),
