@@ -143,7 +143,7 @@ pins: $(RUNTIME)
 	$(BIN)/python deploy/pin_requirements.py $(PINS)
 
 mutants: $(DEV)
-	$(WITH_TRANSCRIPTS) $(BIN)/python -m tests.mutants
+	$(BIN)/python -m tests.mutants
 
 surface: $(DEV)
 	$(BIN)/python -m tests.surface

@@ -90,7 +90,7 @@ class ProjectCopy:
             run = subprocess.run(
                 command,
                 cwd=self.path,
-                env=dict(os.environ, PYTHONPATH=str(self.path)),
+                env=dict(os.environ, PYTHONPATH=str(self.path), RAFT_TESTDATA=""),
                 capture_output=True,
                 text=True,
                 timeout=RUN_TIMEOUT_S,

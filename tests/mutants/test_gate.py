@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.consistency import disagreements
-from tests.mutants.gate import Verdict, gate
+from tests.mutants.gate import ProjectCopy, Verdict, gate
 from tests.mutants.invariants import Invariant
 from tests.mutants.mutant import Mutant, NotApplicable, Sources
 
@@ -52,6 +52,12 @@ def test_a_mutant_is_killed_only_by_a_test_that_passes_without_it(project: Path)
     assert unnoticed.run_problem.endswith("fails without the breakage too")
     assert [verdict.mutant for verdict in reported] == mutants
     assert (project / "dqlite_py/raft/sums.py").read_text() == CODE
+
+
+def test_the_copy_has_no_access_to_the_raft_transcripts(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFT_TESTDATA", str(project))
+    (project / "test_probe.py").write_text("import os\ndef test_unset():\n    assert not os.getenv('RAFT_TESTDATA')\n")
+    assert ProjectCopy(project, project.with_name("copy")).failures(["test_probe.py"]) == set()
 
 
 MODULE = '''
