@@ -158,10 +158,11 @@ def test_the_log_matches_the_model_under_failed_syncs_and_kills(seed: int) -> No
 
 
 @pytest.mark.long
-def test_the_log_matches_the_model_under_many_failed_syncs_and_kills() -> None:
-    for seed in range(100, 5100):
-        print("seed", seed)
-        run_with_faults(seed)
+@pytest.mark.parametrize("seed", range(100, 5100, 100))
+def test_the_log_matches_the_model_under_many_failed_syncs_and_kills(seed: int) -> None:
+    for each in range(seed, seed + 100):
+        print("seed", each)
+        run_with_faults(each)
 
 
 @pytest.mark.parametrize("failed_file", [0, 1])

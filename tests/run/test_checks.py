@@ -32,10 +32,12 @@ def nightly():
 
 
 @pytest.fixture(scope="module")
-def long_tests():
-    """The ids of all long tests, as pytest collects them with the options of a night."""
+def long_tests(nightly):
+    """The ids of all long tests, as pytest collects them with the variables and options of a night."""
+    command = nightly[checks.OTHER_GROUP].command
+    python = command[: command.index(sys.executable) + 1]
     options = ["--collect-only", "-q", "--long", f"--seed-offset={SEED}", "-m", "long"]
-    output = subprocess.check_output([sys.executable, "-m", "pytest", *options], cwd=ROOT, text=True)
+    output = subprocess.check_output([*python, "-m", "pytest", *options], cwd=ROOT, text=True)
     return re.findall(r"^tests/\S+\.py::.*", output, re.MULTILINE)
 
 
@@ -86,6 +88,15 @@ def test_a_release_requires_the_upgrades_from_earlier_releases(long_tests, relea
 @pytest.mark.parametrize("name", ["tests/sql", "sim", "jepsen", "diff", "noisy"])
 def test_the_seed_of_a_night_reaches_each_sweep(nightly, name):
     assert any(word.endswith(f"={SEED}") for word in words_of(nightly[name]))
+
+
+def test_jepsen_reuses_no_outcome_and_leaves_out_no_cell(release, nightly):
+    for planned in (release, nightly):
+        assert {"--no-resume", "--require-all"} <= set(words_of(planned["jepsen"]))
+
+
+def test_the_id_that_repeats_a_failure_does_not_depend_on_the_variables_of_a_night(long_tests):
+    assert [test for test in long_tests if str(SEED) in test] == []
 
 
 def test_readers_of_markdown_are_found_through_imports_and_fixtures(tmp_path):

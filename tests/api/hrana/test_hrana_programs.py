@@ -1,12 +1,10 @@
 """Random programs see through Hrana what they see on sqlite3, while leaders fail.
 
-Each statement arrives at a random member, in a random form. ``PROGRAM_SEED`` sets the first seed of
-the long run.
+Each statement arrives at a random member, in a random form.
 """
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -21,7 +19,6 @@ from tests.client.programs.generator import StepGenerator
 from tests.kit.simulation.cluster import SMALL_LIMITS
 from tests.kit.simulation.scenarios import others_than
 
-FIRST_LONG_SEED = int(os.environ.get("PROGRAM_SEED", "100"))
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=4 << 20, max_transaction_frames_bytes=16 << 20)
 
 
@@ -142,6 +139,6 @@ def test_a_random_program_matches_sqlite3(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(FIRST_LONG_SEED, FIRST_LONG_SEED + 10))
+@pytest.mark.parametrize("seed", range(100, 110))
 def test_longer_random_programs_match_sqlite3(tmp_path, seed):
     compare(tmp_path, seed, 300)
