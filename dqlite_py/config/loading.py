@@ -38,20 +38,25 @@ MAX_PASSWORD_BYTES: Final = 72  # the limit of bcrypt
 TOKEN_CHECKSUM_LINE: Final = re.compile("format [0-9]+ check [0-9a-f]+")
 
 
-def load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
+def load(
+    flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any], *, checks_data_dir: bool = True
+) -> ServerConfig:
     """Build a validated ServerConfig from flags, environment variables and a settings file.
 
     The keys of ``flags`` and ``file`` are setting names. A flag whose value is None was not given.
     A file that is not empty replaces the flags and variables; otherwise a flag overrides a variable
-    (etcd behaviour). Raises InvalidSetting.
+    (etcd behaviour). With ``checks_data_dir``, the current user must be able to use the data
+    directory. Raises InvalidSetting.
     """
     try:
-        return _load(flags, environ, file)
+        return _load(flags, environ, file, checks_data_dir=checks_data_dir)
     except InvalidSetting as error:
         raise (file.error_with_file_location(error) if isinstance(file, SettingsFile) else error) from None
 
 
-def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
+def _load(
+    flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any], *, checks_data_dir: bool
+) -> ServerConfig:
     sources = SettingSources(flags, environ, file)
     values = {one.name: sources.value(one) for one in SETTINGS}
     sources.check_misspellings(values)
@@ -67,7 +72,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     values.update(_peer_urls_from_initial_cluster(values, listens=listens))
     values.update(_peer_urls_for_joining(values, listens=listens))
     given_dir = values["data-dir"] or f"{values['name']}.dqlite"
-    data_dir = data_directory.resolve_data_directory(given_dir)
+    data_dir = data_directory.resolve_data_directory(given_dir) if checks_data_dir else os.path.realpath(given_dir)
     _require_backup_directories(values, data_dir)
     _refuse_ignored_recipients(sources, values)
     sources.notices += _idle_backup_settings(sources, values)

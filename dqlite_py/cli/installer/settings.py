@@ -154,7 +154,8 @@ def validate(settings: Settings) -> None:
     # Before the program is installed, the packages that check some values are missing. A later
     # step runs the server's own check.
     with suppress(ImportError):
-        load({name_of(word): word.partition("=")[2] for word in options}, settings.variables, {})
+        values = {name_of(word): word.partition("=")[2] for word in options}
+        load(values, settings.variables, {}, checks_data_dir=os.geteuid() == 0)  # a dry run needs no root
 
 
 def _as_flags(variables: Mapping[str, str]) -> Flags:
