@@ -67,7 +67,7 @@ def test_the_images_default_command_is_valid(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     *_, last = (DEPLOY / "Containerfile").read_text().splitlines()
-    server, *flags = json.loads(last.removeprefix("CMD "))
+    server, *flags = json.loads(last.removeprefix("CMD ").replace("=/data/", f"={tmp_path}/"))  # the image's volume
     assert main([server, "--check-config", *flags]) == 0
     assert capsys.readouterr().err == ""
 
