@@ -311,7 +311,7 @@ MUTANTS: Final = (
         slip="every client compares the digest",
         breaks="every byte that is served or saved was verified",
         chosen_from="code",
-        likely=("test_every_path_returns_correct_data_or_an_error",),
+        likely=("test_a_copy_that_is_damaged_after_its_pages_were_verified_never_completes",),
     ),
     Mutant(
         name="stopped-driver-waits-for-a-repair",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 
 from dqlite_py.errors import (
     CopyRefused,
+    CorruptFile,
     NoLeader,
     TooManyRequests,
 )
@@ -90,6 +92,21 @@ def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(tmp_path: Path) 
         await leader.replica.checkpoint()
         assert leader.hosted[0].base_index > copy.index
         assert sha256(await content(copy)).digest() == copy.sha256
+        copy.close()
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_copy_that_is_damaged_after_its_pages_were_verified_never_completes(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        copy = await leader_of(cluster).replica.copy_primary_database()
+
+        async def read_with_a_flipped_bit(offset: int) -> bytes:
+            data = await copy.read(offset)
+            return bytes([data[0] ^ 1]) + data[1:]
+
+        with pytest.raises(CorruptFile, match="SHA-256"):
+            await content(replace(copy, read=read_with_a_flipped_bit))
         copy.close()
 
     run_scenario(tmp_path, scene)

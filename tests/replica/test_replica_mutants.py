@@ -127,7 +127,7 @@ def test_frames_applied_during_a_copy_are_not_in_the_copy(tmp_path: Path) -> Non
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
-        undo = slow_down(leader, "files", 0.1)  # between the checkpoint and the copy
+        undo = slow_down(leader, "checkpoint", 0.1)  # between the choice of the index and the copy
         await behind.start()
         number = 0
         while not behind.snapshots_received:
