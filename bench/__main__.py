@@ -3,6 +3,7 @@
 - ``k3s``: real k3s on this server and on its embedded etcd, in alternating rounds.
 - ``kubernetes``: Kubernetes' load on three members of this server and of etcd, interleaved.
 - ``run``: that load, and the throughput and cost of single operations.
+- ``overload``: the puts that meet their deadline at twice the capacity.
 - ``small-machines``: Kubernetes' load on members with little CPU time and slow disks.
 - ``growth``: operations on many keys, and their effect on concurrent small requests.
 - ``sql``: SQL throughput compared with plain sqlite3.
