@@ -289,10 +289,21 @@ STATEMENT_SUPERVISOR: Final = StatementSupervisor()
 
 
 def roll_back_transaction(connection: apsw.Connection) -> None:
-    """Roll back the open transaction, if there is one, even when the heap is at its limit."""
+    """Roll back the open transaction, if there is one, even when the heap is at its limit.
+
+    Call this after a rollback by SQLite itself too. A rollback reads the first page again. If that fails
+    with anything but an I/O error, such as a wrong checksum, SQLite keeps the other changed pages in its
+    cache, and a later write would commit them. The cache is therefore kept only after a known success.
+    """
 
     def attempt() -> None:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+        is_clean = False
+        try:
+            if connection.in_transaction:
+                connection.execute("ROLLBACK")
+                is_clean = True
+        finally:
+            if not is_clean:
+                connection.release_memory()
 
     STATEMENT_SUPERVISOR.retry_on_oom(attempt)

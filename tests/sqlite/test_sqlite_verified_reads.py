@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 from array import array
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
+import apsw
 import pytest
 
-from dqlite_py.errors import DiskFailed
+from dqlite_py.errors import DamagedPage, DiskFailed
 from dqlite_py.sqlite.database import Database
 from dqlite_py.system.disk import OsDisk, OsFile
-from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
+from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums, StreamingChecksums
+from dqlite_py.vfs.files import BASE_VFS
 from dqlite_py.vfs.overflow import WalOverflow
 from tests.kit.simulation.replicated import create, execute, statement
 
@@ -57,6 +60,41 @@ def test_a_damaged_header_does_not_turn_foreign_keys_off(tmp_path: Path) -> None
         database.inject_commit(batch)
         database.open_sql(readers=1)
         assert database.read(statement("PRAGMA foreign_keys")) == [(1,)]
+
+
+@pytest.mark.parametrize("is_interactive", [False, True])
+@pytest.mark.parametrize("conflict", ["ABORT", "ROLLBACK"])
+def test_a_rollback_that_finds_the_first_page_damaged_still_discards_the_changes(
+    tmp_path: Path, conflict: str, is_interactive: bool
+) -> None:
+    class MainFile(apsw.VFSFile):
+        is_damaged = False
+
+        def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
+            return bytes(amount) if self.is_damaged and not offset else super().xRead(amount, offset)
+
+    def fail_after_changes(connection: apsw.Connection) -> None:
+        connection.execute("UPDATE t SET a = 2; DELETE FROM large")  # free pages are counted on the first page
+        MainFile.is_damaged = True
+        connection.execute(f"INSERT OR {conflict} INTO t VALUES (NULL)")
+
+    def transact() -> None:
+        database.begin()
+        try:
+            database.run_in_transaction(fail_after_changes)
+        finally:
+            database.abort_transaction()
+
+    with closing(create(tmp_path, "one", open_main_file=partial(MainFile, BASE_VFS))) as database:
+        schema = "CREATE TABLE t(a NOT NULL); INSERT INTO t VALUES (1); CREATE TABLE large AS SELECT zeroblob(30000)"
+        database.set_committed(execute(database, statement(schema)).position)
+        assert database.checkpoint().complete
+        assert database.restart_wal()
+        with pytest.raises((DamagedPage, DamagedPageError)):
+            transact() if is_interactive else execute(database, fail_after_changes)
+        MainFile.is_damaged = False
+        execute(database, statement("UPDATE t SET a = a + 10"))
+        assert database.read(statement("SELECT a FROM t")) == [(11,)]
 
 
 def test_no_checksum_is_computed_from_a_page_that_an_unfinished_checkpoint_wrote() -> None:
