@@ -74,9 +74,11 @@ def repeated(before: Scrape, after: Scrape) -> Series:
     """
     series: Series = {("up", frozenset()): (1, 0)}
     for key, value in after.samples.items():
+        # A used histogram needs all its buckets, although slow calls leave the first ones empty.
+        total = after.samples[key[0], frozenset((label, "+Inf" if label == "le" else text) for label, text in key[1])]
         name, is_counter = key[0], after.types.get(key[0]) == "counter"
         # Unused methods have a thousand series, which make promtool slow.
-        if name in USED and (value or not name.startswith("grpc_") or ("grpc_method", "Put") in key[1]):
+        if name in USED and (total or not name.startswith("grpc_") or ("grpc_method", "Put") in key[1]):
             series[key] = value, value - before.samples.get(key, 0) if is_counter else 0
     return series
 
