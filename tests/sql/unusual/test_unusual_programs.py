@@ -1,6 +1,6 @@
 """Unusual schemas and statements stop no server, affect no other client, and leave restorable databases.
 
-``PROGRAM_SEED`` sets the first seed of the long run, ``PROGRAM_MINUTES`` its duration.
+``PROGRAM_SEED`` sets the first seed of the long run, ``PROGRAM_MINUTES`` its minimum duration.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ pytestmark = pytest.mark.process
 
 QUICK_SEEDS = (10, 16, 25, 36, 53, 91, 96, 99)  # short programs that cover every feature and route
 QUICK_SHRINK_RUNS = 10
+MAX_PROGRAMS_FOR_COVERAGE = 200  # a run continues past its time until it has covered every feature and route
 MIN_KNOWN_FAULTS = 3
 CONTROL_TIMEOUT_S = 3600
 
@@ -55,7 +56,7 @@ def test_many_unusual_programs_harm_no_server_and_no_other_client(servers):
     first_seed = int(os.environ.get("PROGRAM_SEED", "100"))
     for seed in count(first_seed):
         campaign.run(seed)
-        if time.monotonic() > end_s:
+        if time.monotonic() > end_s and (not campaign.gaps() or seed - first_seed >= MAX_PROGRAMS_FOR_COVERAGE):
             break
     print(f"seeds {first_seed} to {seed}")
     require_no_fault(campaign)
