@@ -1,7 +1,8 @@
 """Free loopback ports that outgoing connections do not take.
 
 A server that is killed and restarted must find its port still free, so ports are picked below the
-range from which the kernel gives ports to outgoing connections.
+range from which the kernel gives ports to outgoing connections. The demo and ``jepsen`` pick theirs
+from lower ranges, because tests run them beside these servers.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from harness.products import Address
 from harness.proxy import PeerProxy
 
 SLOW_DELAY_S = 0.15
-LOWEST_PORT, HIGHEST_PORT = 20_000, 32_000
-"""Below the kernel's range of ephemeral ports."""
+LOWEST_PORT, HIGHEST_PORT = 5_000, 11_000
+"""Below the kernel's range of ephemeral ports, and apart from those of ``harness.ports``."""
 PORTS_PER_RUN = 500
 RANGES = (HIGHEST_PORT - LOWEST_PORT) // PORTS_PER_RUN
 

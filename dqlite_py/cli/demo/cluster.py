@@ -147,7 +147,7 @@ STOP_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.02
 LOG_TAIL_LINES = 15
 # Below the kernel's ephemeral ports, so that a killed server's port stays free.
-PORT_RANGE = (20_000, 32_000)
+PORT_RANGE = (13_000, 15_000)
 
 
 @dataclass(frozen=True)
