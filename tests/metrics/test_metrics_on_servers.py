@@ -18,7 +18,7 @@ import pytest
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.sql_pb2 import CreateDatabaseRequest, DropDatabaseRequest
-from harness.etcd_client import EtcdClient, RpcFailed
+from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
 from tests.abuse.attacks import BIG_KEY, GET_BIG, RANGE
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 OPTIONS = Options(
     heartbeat_ms=100,
-    election_ms=1000,
+    election_ms=3000,  # the tests compare counters of the leader, which must outlast a pause and a busy machine
     snapshot_count=200,
     extra=(
         "--metrics=extensive",
@@ -140,6 +140,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def leader(cluster: Cluster) -> ServerProcess:
+    cluster.wait_same_revision()
     return cluster.wait_leader()
 
 
@@ -161,6 +162,7 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     "os_fd_limit",
 )
 def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
+    eventually(lambda: scrape(leader).of("etcd_network_active_peers") == 2, "connections to both peers")
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
     is_shown(lead, "etcd_server_id", server_id=member_id)
@@ -390,10 +392,14 @@ def test_the_auth_revision_metric(leader: ServerProcess) -> None:
 @covers("dqlite_client_connections", "dqlite_client_connections_ended_total", "os_fd_used")
 def test_connection_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
-    with EtcdClient(leader.address.client)._channel as channel:
-        grpc.channel_ready_future(channel).result(10)
-        moved(leader, before, "dqlite_client_connections", "os_fd_used")
     port = leader.address.client_port
+    with contextlib.ExitStack() as connections:
+        # With this many, the gauges rise even if the server closes everything that earlier tests opened.
+        for _ in range(int(before.value("os_fd_used")) + 1):
+            connections.enter_context(RawConnection(port))
+        for name in ("dqlite_client_connections", "os_fd_used"):
+            eventually(lambda name=name: scrape(leader).of(name) > before.of(name), f"{name} rises")
+            MOVED.add(name)
     with socket.create_connection(("127.0.0.1", port), 10) as broken:
         broken.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00\x00\x00\x06\x00\x00\x00\x00\x07")
         broken.settimeout(10)
@@ -482,14 +488,15 @@ def test_peer_and_snapshot_metrics_of_a_member_that_fails_and_returns(
     assert cluster.proxy is not None
     cluster.proxy.delay(leader.name, follower.name, 0.05)  # so that the snapshot takes seconds
     follower.start(wait=False)
-    eventually(lambda: _on_its_way(leader), "a snapshot is on its way", 30.0, poll_s=0.0)
+    eventually(lambda: _on_its_way(leader), "a snapshot is on its way", poll_s=0.0)
     follower.kill()
     MOVED.add("etcd_network_snapshot_send_inflights_total")
-    moved(leader, before, "etcd_network_snapshot_send_failures", timeout_s=30.0)
+    moved(leader, before, "etcd_network_snapshot_send_failures")
     cluster.proxy.heal()
     follower.start()
     cluster.wait_same_revision()
     moved(leader, before, "etcd_network_snapshot_send_success", "etcd_network_snapshot_send_total_duration_seconds")
+    eventually(lambda: scrape(follower).of("etcd_network_snapshot_receive_success"), "the snapshot is counted")
     received = scrape(follower)
     for name in (
         "etcd_network_snapshot_receive_success",

@@ -31,9 +31,9 @@ def write_everything(member: ServerProcess) -> None:
 def read_everything(member: ServerProcess) -> None:
     """Assert that the member has everything that ``write_everything`` stored."""
     client, sql = member.client, SqlClient(member.address.client)
+    (changed,) = client.range(b"changed").kvs  # linearizable, so the member has caught up afterwards
     assert client.leases() == [LEASE]
     assert client.time_to_live(LEASE, keys=True).keys == [b"leased"]
-    (changed,) = client.range(b"changed").kvs
     assert (changed.value, changed.version) == (b"2", 2)
     assert client.get(b"changed", revision=changed.mod_revision - 1) == b"1"
     assert sql.query("shop", "SELECT a FROM t") == ["old"]

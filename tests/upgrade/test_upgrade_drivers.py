@@ -22,8 +22,9 @@ from tests.upgrade import driver_program, session_program
 pytestmark = pytest.mark.process
 
 FOREIGN_KEYS_PROGRAM = """
-import sys, dqlite_py
-run = dqlite_py.connect(sys.argv[1], autocommit=True).execute
+import sys, threading, dqlite_py
+connection = dqlite_py.connect(sys.argv[1], autocommit=True)
+run = connection.execute
 for statement in ("SELECT 1", "BEGIN IMMEDIATE"):
     run(statement)
     run("PRAGMA foreign_keys = ON")
@@ -32,6 +33,10 @@ for statement in ("SELECT 1", "BEGIN IMMEDIATE"):
     except dqlite_py.OperationalError:
         print(run("PRAGMA foreign_keys").fetchall(), "refused")
 run("ROLLBACK")
+connection.close()
+# This driver uses grpcio, whose destructors wait for locks that its daemon threads may hold at exit.
+for thread in set(threading.enumerate()) - {threading.current_thread()}:
+    thread.join()
 """
 
 
