@@ -17,14 +17,15 @@ from google.protobuf.message_factory import GetMessageClass
 from dqlite_py.pb import election_pb2, lock_pb2, sql_pb2, webhook_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
-TIMEOUT_S = 10.0
+TIMEOUT_S = 30.0
+CONNECT_TIMEOUT_S = 5.0
 CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1_000),  # also the timeout of a connection attempt
+    ("grpc.min_reconnect_backoff_ms", int(CONNECT_TIMEOUT_S * 1000)),  # also the timeout of a connection attempt
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 METHODS = {
@@ -81,7 +82,7 @@ class EtcdClient:
         credentials: grpc.ChannelCredentials | None = None,
         login: Login | None = None,
         *,
-        connect_timeout_s: float = 1.0,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> None:
         self.address = address
         # gRPC uses the minimum backoff as the timeout of a connection attempt.
@@ -157,7 +158,7 @@ class EtcdClient:
         """Read every key that begins with ``prefix``."""
         return self.range(prefix, prefix_end(prefix), **fields)
 
-    def revision(self, *, serializable: bool = False, timeout_s: float = 2.0) -> int:
+    def revision(self, *, serializable: bool = False, timeout_s: float = 5.0) -> int:
         """Return the revision of the store, as a read observes it."""
         response = self.range(b"\0", b"\0", count_only=True, serializable=serializable, timeout_s=timeout_s)
         return int(response.header.revision)

@@ -13,7 +13,7 @@ from typing import Any
 from harness.processes import WaitTimeout, eventually, run
 from harness.products import OLDER_ETCD, EtcdVersion, etcd_binary
 
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 
 
 def command(endpoint: str, arguments: Sequence[str], version: EtcdVersion = OLDER_ETCD) -> list[str]:

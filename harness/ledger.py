@@ -93,7 +93,8 @@ def remove_resources(entries: dict[str, Any]) -> list[str]:
     done = []
     for text, started in entries["processes"].items():
         if started is not None and start_time(int(text)) == started:
-            os.kill(int(text), signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(int(text), signal.SIGKILL)
             _wait_gone(int(text), started)
             done.append(f"killed process {text}")
     for cgroup in map(Path, entries.get("cgroups", ())):
@@ -131,6 +132,8 @@ def clean() -> list[str]:
     for path in sorted(FOLDER.glob("*.json")) if FOLDER.is_dir() else []:
         try:
             entries = json.loads(path.read_text())
+        except FileNotFoundError:
+            continue  # its run has just ended
         except json.JSONDecodeError:
             if time.time() - path.stat().st_mtime < CLAIM_GRACE_S:
                 continue  # being claimed now

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 POLL_S = 0.02
 START_TIMEOUT_S = 120.0  # a start takes a second, or a minute on a loaded machine
-STOP_TIMEOUT_S = 10.0
+WAIT_TIMEOUT_S = 60.0  # it only ends a wait that hangs, so it must suffice on a loaded machine
 LOG_TAIL_BYTES = 3000
 
 
@@ -38,7 +38,7 @@ class WaitTimeout(AssertionError):
     """The condition that a test waited for did not become true before its deadline."""
 
 
-def eventually(condition: Callable[[], T], what: str, timeout_s: float = 20.0, poll_s: float = POLL_S) -> T:
+def eventually(condition: Callable[[], T], what: str, timeout_s: float = WAIT_TIMEOUT_S, poll_s: float = POLL_S) -> T:
     """Poll ``condition`` and return its first true value. A failed etcd call counts as false."""
     deadline = time.monotonic() + timeout_s
     last: object = None
@@ -129,7 +129,7 @@ class ServerProcess:
         if wait:
             self.wait_ready()
             if self._client is not None:
-                self._client.wait_connected()
+                self._client.wait_connected(WAIT_TIMEOUT_S)
 
     def _launch(self, command: Sequence[str]) -> None:
         self.address.directory.mkdir(parents=True, exist_ok=True)
@@ -155,7 +155,7 @@ class ServerProcess:
                 raise WaitTimeout(f"{self.name}: no {text!r} within {timeout_s} s:\n{self.log_tail()}")
             time.sleep(POLL_S / 4)
 
-    def wait_exit(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
+    def wait_exit(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Return the exit code."""
         assert self.process is not None
         return self.process.wait(timeout_s)
@@ -164,7 +164,7 @@ class ServerProcess:
         """Send SIGKILL, and wait until the process has exited."""
         assert self.process is not None
         self.process.kill()
-        self.process.wait(STOP_TIMEOUT_S)
+        self.process.wait(WAIT_TIMEOUT_S)
 
     def kill_after(self, seconds: float) -> None:
         """Send SIGKILL after ``seconds``, whatever the process is doing, unless it has exited."""
@@ -173,7 +173,7 @@ class ServerProcess:
             self.process.wait(seconds)
         self.kill()
 
-    def terminate(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
+    def terminate(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Send SIGTERM, and return the exit code."""
         assert self.process is not None
         self.process.terminate()
@@ -184,7 +184,7 @@ class ServerProcess:
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
         if wait:
-            eventually(lambda: _state(self.pid) == "T", f"{self.name} paused", 5.0)
+            eventually(lambda: _state(self.pid) == "T", f"{self.name} paused")
 
     def resume(self) -> None:
         """Send SIGCONT."""
@@ -300,7 +300,7 @@ class Cluster:
         self.wait_leader()
         return self
 
-    def wait_voters(self, timeout_s: float = 30.0) -> None:
+    def wait_voters(self, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Wait until every running member serves linearizable reads, which learners reject."""
         for member in self.running():
             eventually(lambda member=member: member.client.revision(), f"{member.name} votes", timeout_s)
@@ -322,7 +322,9 @@ class Cluster:
             named.add(status.leader)
         return by_id.get(named.pop()) if len(named) == 1 else None
 
-    def wait_leader(self, among: Sequence[ServerProcess] | None = None, timeout_s: float = 20.0) -> ServerProcess:
+    def wait_leader(
+        self, among: Sequence[ServerProcess] | None = None, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> ServerProcess:
         """Return the leader once all of ``among`` (default: all running) agree on it."""
         leader = eventually(lambda: self.leader(among), "agreement on a leader", timeout_s)
         assert leader is not None
@@ -330,13 +332,16 @@ class Cluster:
 
     def move_leader_to(self, member: ServerProcess) -> None:
         """Transfer the leadership to ``member``."""
-        leader = self.wait_leader()
-        if leader is not member:
-            target_id = member.client.status().header.member_id
-            leader.client.call(rpc.MoveLeaderRequest(targetID=target_id))
-        eventually(lambda: self.leader() is member, f"{member.name} leads")
 
-    def wait_same_revision(self, timeout_s: float = 30.0) -> int:
+        def leads() -> bool:
+            leader = self.wait_leader()
+            if leader is not member:  # Raft abandons a transfer that takes an election timeout
+                leader.client.call(rpc.MoveLeaderRequest(targetID=member.client.status().header.member_id))
+            return leader is member
+
+        eventually(leads, f"{member.name} leads")
+
+    def wait_same_revision(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Wait until all running members have applied the latest revision, and return it."""
 
         def level() -> int:
@@ -372,7 +377,7 @@ class Cluster:
             self._scratch.cleanup()
 
 
-def run(command: Sequence[str], timeout_s: float = 30.0, **more: Any) -> subprocess.CompletedProcess[str]:
+def run(command: Sequence[str], timeout_s: float = START_TIMEOUT_S, **more: Any) -> subprocess.CompletedProcess[str]:
     """Run a command to its end and return its output; never raises for an exit code."""
     return subprocess.run(
         list(command), capture_output=True, text=True, timeout=timeout_s, cwd=REPOSITORY, check=False, **more

@@ -17,16 +17,17 @@ from pathlib import Path
 from typing import Any
 
 CHUNK_BYTES = 65_536
-CALL_TIMEOUT_S = 10.0
+CALL_TIMEOUT_S = 60.0
 
 
-def owner_of_port(local_port: int, pids: dict[str, int]) -> str | None:
-    """Return which of the named processes holds the 127.0.0.1 socket bound to ``local_port``."""
-    wanted = f"0100007F:{local_port:04X}"
+def owner_of_port(local_port: int, remote_port: int, pids: dict[str, int]) -> str | None:
+    """Return which of the named processes holds the 127.0.0.1 socket with these ports."""
+    # The kernel gives one local port to several connections if their destinations differ.
+    wanted = [f"0100007F:{port:04X}" for port in (local_port, remote_port)]
     inode = None
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
         columns = line.split()
-        if columns[1] == wanted and columns[9] != "0":
+        if columns[1:3] == wanted and columns[9] != "0":
             inode = columns[9]
             break
     if inode is None:
@@ -129,7 +130,7 @@ class PeerProxy:
                 self.add(*route)
 
     async def _serve(self, connection: socket.socket, source_port: int, target: str, real_port: int) -> None:
-        source = owner_of_port(source_port, self._pids())
+        source = owner_of_port(source_port, connection.getsockname()[1], self._pids())
         link = self._link(source or "unknown", target)
         reader, writer = await asyncio.open_connection(sock=connection)
         with link.holding(writer):

@@ -94,14 +94,15 @@ class ForkServer:
                 cwd=REPOSITORY,
             )
         HELD_DESCRIPTORS.add(self._socket.fileno())
+        self._requesting = threading.Lock()  # otherwise two threads could receive each other's pids
 
     def start(self, command: Sequence[str], log: int, environment: Mapping[str, str]) -> ForkedProcess:
         """Start a server whose output goes to the file ``log``."""
         exit_socket, theirs = socket.socketpair()
-        with theirs:
+        with theirs, self._requesting:
             request = json.dumps([command[len(PROGRAM) - 1 :], environment]).encode()
             socket.send_fds(self._socket, [request], [log, theirs.fileno()])
-        return ForkedProcess(command, int(self._socket.recv(16)), exit_socket)
+            return ForkedProcess(command, int(self._socket.recv(16)), exit_socket)
 
     def close(self) -> None:
         """Stop the fork server. Running servers continue."""

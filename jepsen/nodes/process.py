@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from harness import REPOSITORY, disks
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
-from harness.processes import POLL_S, STOP_TIMEOUT_S, ServerProcess
+from harness.processes import POLL_S, ServerProcess
 from harness.products import Address
 
 SERVING_TIMEOUT_S = 90.0
 METRICS_TIMEOUT_S = 10.0
+STOP_TIMEOUT_S = 10.0
 
 
 class NotReady(Exception):

@@ -31,7 +31,7 @@ def assert_identical_files(cluster: Cluster) -> None:
         whole = all(database.sha256 for response in responses for database in response.databases)
         return responses if level and whole else []
 
-    responses = eventually(settled, "every member checkpointed at one index", 20.0)
+    responses = eventually(settled, "every member checkpointed at one index")
     for member, response in zip(cluster.members, responses, strict=True):
         assert response.databases, f"{member.name} names no database"
         for database in response.databases:

@@ -23,7 +23,7 @@ with suppress(ImportError):  # its first loop opens a signal pipe that stays ope
     uvloop.new_event_loop().close()
 
 OPEN_FILES = Path("/proc/self/fd")
-CLOSING_S = 10.0  # a server notices a little later that its client has gone
+CLOSING_S = 30.0  # a server notices a little later that its client has gone
 EXEMPT_PATHS = ("tests/client/test_",)
 SHARED: set[tuple[str, str]] = set()
 

@@ -53,7 +53,6 @@ def pytest_options(arguments: argparse.Namespace) -> list[str]:
     """Return the options that each process gets from the runner's own."""
     values = {"allowed-skips": arguments.allowed_skips, "seeds": arguments.seeds, "seed-offset": arguments.seed_offset}
     options = [f"--{name}={value}" for name, value in values.items() if value is not None]
-    # Dumping the stack of a running thread can crash Python, so only a test that hangs may reach this limit.
     options += ["--long", "--override-ini=faulthandler_timeout=1800"] * arguments.long
     return options + ["--exitfirst"] * arguments.exitfirst + ["--no-nightly"] * arguments.no_nightly
 

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Sequence
 
 from harness.etcd_client import EtcdClient, RpcFailed
-from harness.processes import ServerProcess, eventually
+from harness.processes import WAIT_TIMEOUT_S, ServerProcess, eventually
 
 KEY = b"register"
 CALL_TIMEOUT_S = 2.0
@@ -62,7 +62,7 @@ class Readers:
                 self._stale.append(f"{name} answered revision {found}, {floor} was acknowledged")
             self.answered[name] += 1
 
-    def wait_for_reads(self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0) -> None:
+    def wait_for_reads(self, member: ServerProcess, more: int = 20, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Wait until ``member`` has served ``more`` further reads."""
         target = self.answered[member.name] + more
         eventually(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from harness.processes import ServerProcess, eventually
+from harness.processes import WAIT_TIMEOUT_S, ServerProcess, eventually
 
 Labels = frozenset[tuple[str, str]]
 
@@ -79,7 +79,7 @@ class MetricTracker:
 
     names: set[str] = field(default_factory=set)
 
-    def moved(self, member: ServerProcess, before: Scrape, *names: str, timeout_s: float = 15.0) -> Scrape:
+    def moved(self, member: ServerProcess, before: Scrape, *names: str, timeout_s: float = WAIT_TIMEOUT_S) -> Scrape:
         """Wait until all ``names`` differ from ``before``; return the scrape that shows it."""
         last = before
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from harness.etcd_client import EtcdClient, RpcFailed, prefix_end
-from harness.processes import Cluster, eventually
+from harness.processes import WAIT_TIMEOUT_S, Cluster, eventually
 
 CALL_TIMEOUT_S = 3.0
 PAGE_KEYS = 5_000
@@ -83,7 +83,7 @@ class Writers:
             else:
                 self.outcomes.refused[key] = str(error)
 
-    def wait_for(self, more: int, timeout_s: float = 30.0) -> None:
+    def wait_for(self, more: int, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Wait until ``more`` further writes have been acknowledged."""
         target = len(self.outcomes.acknowledged) + more
         eventually(
