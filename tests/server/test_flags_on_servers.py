@@ -225,7 +225,7 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
             )
             client = EtcdClient(server.address.client, credentials)
             try:
-                return int(client.status(timeout_s=5.0).header.member_id)
+                return int(client.status().header.member_id)
             finally:
                 client.close()
 

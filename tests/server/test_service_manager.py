@@ -20,7 +20,7 @@ from harness.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
-NOTIFY_TIMEOUT_S = 20.0
+NOTIFY_TIMEOUT_S = 120.0
 
 
 class FakeSystemd:

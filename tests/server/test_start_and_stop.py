@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 import socket
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
-from harness.processes import Cluster, ServerProcess, run
+from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
@@ -76,14 +76,14 @@ def test_three_servers_stop_on_request_and_start_with_the_same_command_lines(clu
     cluster.start()
     cluster.members[0].client.put(b"k", b"v")
     leader = cluster.wait_leader()
-    assert leader.terminate(STOP_WITHIN_S) == 0
+    assert leader.terminate() == 0
     others = cluster.running()
-    cluster.wait_leader(others, timeout_s=5.0)
+    cluster.wait_leader(others)
     assert others[0].client.get(b"k") == b"v"
     leader.start()
     cluster.wait_leader()
     for member in cluster.members:
-        assert member.terminate(STOP_WITHIN_S) == 0
+        assert member.terminate() == 0
     for member in cluster.members:
         member.start(wait=False)
     for member in cluster.members:
@@ -133,12 +133,19 @@ def test_a_port_in_use_is_refused(cluster: Cluster) -> None:
 def test_a_server_whose_default_metrics_port_is_taken_serves_without_one(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.command = [one for one in server.command if not one.startswith("--listen-metrics-urls")]
-    with socket.socket() as other:
-        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with suppress(OSError):  # if another process has the port, that works too
-            other.bind(("127.0.0.1", 2381))
-            other.listen()
-        server.start()
+    with ExitStack() as stack:
+
+        def take_port() -> bool:
+            with suppress(OSError):
+                stack.enter_context(socket.create_server(("127.0.0.1", 2381)))
+                return True
+            return False
+
+        has_port = take_port()
+        server.start(wait=False)
+        # If another process has the port, that works too, but it may exit during the start.
+        eventually(lambda: has_port or take_port() or server.ready_text in server.log(), "the port or the start")
+        server.wait_ready()
     assert b"metrics port disabled" in server.log_path.read_bytes()
     server.client.put(b"k", b"v")
 

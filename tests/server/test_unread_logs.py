@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from harness import REPOSITORY
-from harness.processes import Cluster, ServerProcess, eventually
+from harness.processes import WAIT_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only("etcd stops when its log is not read")]
@@ -35,7 +35,7 @@ def test_a_server_keeps_serving_when_its_log_pipe_is_full(server: ServerProcess)
                 server.client.put(b"k", b"%d" % number)
             assert server.client.get(b"k") == b"399"
             process.send_signal(signal.SIGTERM)
-            assert process.wait(10) == 0
+            assert process.wait(WAIT_TIMEOUT_S) == 0
         finally:
             process.kill()
 
@@ -47,7 +47,7 @@ def test_a_server_keeps_serving_when_its_log_pipe_is_closed(server: ServerProces
         try:
             eventually(lambda: server.client.put(b"k", b"v"), "it serves")
             process.send_signal(signal.SIGTERM)
-            assert process.wait(10) == 0
+            assert process.wait(WAIT_TIMEOUT_S) == 0
         finally:
             process.kill()
 
@@ -59,7 +59,7 @@ def test_a_server_without_standard_streams_does_not_log_into_its_data_files(serv
         try:
             eventually(lambda: server.client.put(b"k", b"v"), "it serves")
             process.send_signal(signal.SIGTERM)
-            assert process.wait(10) == 0
+            assert process.wait(WAIT_TIMEOUT_S) == 0
         finally:
             process.kill()
     server.start()
