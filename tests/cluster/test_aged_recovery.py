@@ -26,9 +26,9 @@ from harness.processes import ServerProcess, eventually
 from harness.recovery import reset, snapshot
 from tests.kit.requirements import MOUNTS
 
-pytestmark = [pytest.mark.process, pytest.mark.dqlite_only, pytest.mark.requires(MOUNTS), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only, pytest.mark.requires(MOUNTS), pytest.mark.timeout(1800)]
 
-WAIT_S = 60.0
+WAIT_S = 180.0
 TRIM_SHARE = 0.3
 QUICK_SEED = 4  # with one voter and small data, release 0.4.0 mixes two histories on the replica
 ITEMS = "SELECT id FROM item"

@@ -83,7 +83,7 @@ def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(tmp
                     machine.step(step)
                 written = len(load.acknowledged)
                 eventually(lambda count=written: len(load.acknowledged) > count + 1, "writes")
-        assert is_closed(idle, 5)
+        assert is_closed(idle)
         assert not load.missing(second)
         # A request can fail while its pair is renamed, or while its peer connection is replaced.
         assert len(load.errors) <= 4, load.errors

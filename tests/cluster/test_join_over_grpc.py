@@ -69,7 +69,7 @@ async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
 async def join_through(replica: Any, request: JoinRequest = REQUEST, token: ClusterToken = TOKEN) -> Any:
     member = service(replica)
     async with served(member.challenge, member.redeem) as url:
-        return await join_cluster([url], token, request, secrets.token_bytes, timeout_s=5.0)
+        return await join_cluster([url], token, request, secrets.token_bytes)
 
 
 def test_a_joiner_becomes_a_learner_and_learns_the_members() -> None:
@@ -211,7 +211,7 @@ def test_a_server_without_the_token_gets_no_redeem_request() -> None:
 
     async def attempt() -> None:
         async with served(challenge, redeem) as url:
-            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes)
 
     with pytest.raises(StartRefused, match="token"):
         asyncio.run(attempt())
@@ -229,7 +229,7 @@ def test_a_replayed_redeem_is_rejected() -> None:
 
     async def attempt() -> None:
         async with served(member.challenge, redeem) as url:
-            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes)
         leader.records = leader.records[:1]  # the member was removed since
         await member.redeem(seen[0])
 
@@ -253,7 +253,7 @@ def test_the_token_and_its_key_are_never_sent() -> None:
 
     async def attempt() -> None:
         async with served(recorded(member.challenge), recorded(member.redeem)) as url:
-            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes)
 
     asyncio.run(attempt())
     everything = b"".join(wire)

@@ -12,6 +12,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
+from harness.products import Options
 from harness.recovery import reset
 from tests.api.sql_http.http_client import send_request
 from tests.kit.altered import altered
@@ -52,6 +53,7 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, WriteOutcomes, int]:
     # The log names the remedy, since `member remove` cannot work.
     survivor.wait_log(b"--cluster-reset")
     assert b"member remove" not in survivor.log()
+    eventually(lambda: not survivor.client.status().leader, "the survivor has no leader")
     answer = send_request(survivor.address.client, "/leader")
     assert (answer.status, "no leader" in answer.error) == (503, True)
     survivor.terminate()
@@ -158,7 +160,7 @@ def test_an_uncommitted_removal_does_not_block_a_reset() -> None:
     with Cluster(size=2) as cluster:
         cluster.start()
         survivor, lost = cluster.members
-        assert cluster.wait_leader() is survivor
+        cluster.move_leader_to(survivor)
         survivor.client.put(b"k", b"v")
         gone = named(survivor, lost.name)
         lost.kill()
@@ -177,7 +179,8 @@ def test_an_uncommitted_removal_does_not_block_a_reset() -> None:
 
 
 def test_a_write_forwarded_to_a_dying_leader_has_an_unknown_outcome() -> None:
-    with Cluster(size=2) as cluster:
+    # The follower must still follow the paused leader when that is killed.
+    with Cluster(size=2, options=Options(election_ms=20_000)) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         (other,) = [member for member in cluster.members if member is not leader]

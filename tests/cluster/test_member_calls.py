@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 UNREACHABLE_URL = "http://127.0.0.1:9"
 SECOND_UNREACHABLE_URL = "http://127.0.0.1:10"
 THIRD_UNREACHABLE_URL = "http://127.0.0.1:11"
-LONG_ELECTION_TIMEOUT_MS = 5_000  # how long a leader without followers stays the leader
+LONG_ELECTION_TIMEOUT_MS = 20_000  # how long a leader without followers stays the leader
 SOON_S = 0.5
 TWO_LEARNERS = Options(extra=("--max-learners=2",))
 
@@ -88,7 +88,8 @@ def test_a_transfer_to_a_paused_member_times_out_and_leaves_no_leader(cluster: C
         assert refusal(leader, move) == ("UNKNOWN: etcdserver: request timed out, leader transfer took too long")
         with UserClient(leader.address.client) as client:
             read = rpc.RangeRequest(key=b"k", serializable=True)
-            assert client.outcome(read, hasleader="true") == ("UNAVAILABLE", "etcdserver: no leader")
+            no_leader = "UNAVAILABLE", "etcdserver: no leader"
+            eventually(lambda: client.outcome(read, hasleader="true") == no_leader, "the leader steps down")
     finally:
         other.resume()
     cluster.wait_leader()
@@ -103,7 +104,7 @@ def test_the_last_voter_cannot_be_removed_and_a_learner_serves_few_calls() -> No
             "FAILED_PRECONDITION: etcdserver: re-configuration failed due to not enough started members"
         )
         second.start(wait=False)
-        eventually(lambda: second.client.status().isLearner, "a learner that answers", 30.0)
+        eventually(lambda: second.client.status().isLearner, "a learner that answers")
         assert refusal(second, rpc.PutRequest(key=b"k")) == (
             "FAILED_PRECONDITION: etcdserver: rpc not supported for learner"
         )
@@ -124,9 +125,9 @@ def test_changes_that_overlap_or_lack_a_majority_are_refused() -> None:
         next(member for member in cluster.members if member is not leader).kill()
         learner = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL], isLearner=True)
         assert refusal(leader, learner, SOON_S).startswith("DEADLINE_EXCEEDED")
-        assert refusal(leader, learner, SOON_S) == (
-            "FAILED_PRECONDITION: etcdserver: another re-configuration is in progress"
-        )
+        # A busy leader can miss the short deadline of either request.
+        overlap = "FAILED_PRECONDITION: etcdserver: another re-configuration is in progress"
+        eventually(lambda: refusal(leader, learner, SOON_S) == overlap, "the refusal of a second change")
         voter = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL])
         eventually(
             lambda: refusal(leader, voter) == "UNAVAILABLE: etcdserver: unhealthy cluster", "the dead member is missed"

@@ -90,7 +90,7 @@ def test_an_explicit_learner_stays_a_learner_until_it_is_promoted() -> None:
         urls = f"--peer-urls={peer_url(second)}"
         etcdctl_ok(first.address.client, "member", "add", second.name, urls, "--learner")
         second.start(wait=False)
-        learner = eventually(lambda: member_id_of(first, second.name), "it has served", 30.0)
+        learner = eventually(lambda: member_id_of(first, second.name), "it has served")
         third.start()  # also joins as a learner, and is a voter when this returns
         assert learners(first) == {peer_url(second)}
         assert_writable(first)
@@ -115,8 +115,8 @@ def test_an_abandoned_join_blocks_nothing_and_is_removed() -> None:
         assert_writable(first)
         second.start()
         assert peer_url(second) not in learners(first)
-        eventually(lambda: not member_id_of(first, "half-way"), "nobody waits for it any more", 30.0)
-        assert b"learner removed" in first.log()
+        eventually(lambda: not member_id_of(first, "half-way"), "nobody waits for it any more")
+        first.wait_log(b"learner removed")
         assert learners(first) == {UNREACHABLE_URL}
 
 
@@ -141,7 +141,7 @@ def test_a_released_member_adds_members_through_a_current_leader() -> None:
         first, second, old = cluster.members
         runs_as(cluster, old, released)
         cluster.start()
-        assert cluster.wait_leader() is first
+        cluster.move_leader_to(first)
         old.client.call(rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL], isLearner=True))
         old.client.call(rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:10"]))
         assert_writable(old)

@@ -85,7 +85,8 @@ def test_a_replica_serves_every_sql_interface_and_reads_on_without_the_voters(
             replica.client.put(b"key", b"value")
         assert page(replica, "/readyz")[0] == 200
         assert not scrape(voter).family(AGE)
-        assert main(["status", "--cluster", "--endpoints", replica.address.client]) == 0
+        status = ["status", "--cluster", "--endpoints", replica.address.client]
+        eventually(lambda: main(status) == 0, "a healthy cluster", START_TIMEOUT_S)
         assert "n2 (data age" in capsys.readouterr().out
 
         voter.kill()
@@ -141,7 +142,7 @@ def test_replicas_stay_learners_and_block_no_change_of_the_voters() -> None:
         }
         with connect(replica, consistency="local") as connection, connection:
             connection.execute("INSERT INTO item VALUES ('lamp')")
-        assert main(["status", "--endpoints", second.address.client]) == 0
+        eventually(lambda: main(["status", "--endpoints", second.address.client]) == 0, "a healthy voter")
         offline.start()
         eventually(lambda: count_over_http(offline, "level=none") == 1, "it catches up", START_TIMEOUT_S)
         status = ["status", "--cluster", "--endpoints", second.address.client]

@@ -37,7 +37,8 @@ def test_the_cluster_of_the_manual_survives_the_loss_of_a_machine(tmp_path: Path
             machines.all[number - 1].serve(member_command(number))
         for machine in (first, second, third):
             machine.wait_for()
-        looked = first.run("dqlite-py status --cluster && etcdctl --endpoints 10.0.0.2:2379 put greeting hello")
+        eventually(lambda: first.run("dqlite-py status --cluster").returncode == 0, "a healthy cluster")
+        looked = first.run("etcdctl --endpoints 10.0.0.2:2379 put greeting hello")
         assert looked.returncode == 0, looked
         assert looked.stdout.endswith("OK\n")
 

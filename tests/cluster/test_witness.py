@@ -42,9 +42,10 @@ def test_a_witness_is_a_voter_without_client_urls(site: WitnessCluster) -> None:
     eventually(lambda: json.loads(site.page("/health")) == well, "it knows what the servers have")
     assert "witness" in site.page("/")
     assert "dqlite_witness_covers_servers 1\n" in site.page("/metrics")
-    site.servers.members[0].client.put(b"kept", b"x")
+    client = site.servers.members[0].client
     kept = re.compile(r"^dqlite_witness_log_entries [1-9]", re.MULTILINE)
-    eventually(lambda: kept.search(site.page("/metrics")), "it keeps what is written")
+    # The witness trims its log once more after it becomes healthy, which can remove the first write.
+    eventually(lambda: client.put(b"kept", b"x") and kept.search(site.page("/metrics")), "it keeps what is written")
 
 
 def test_every_member_list_marks_the_witness(site: WitnessCluster) -> None:
