@@ -25,7 +25,7 @@ from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
-from tests.backup.archives import segments_in, wait_archived
+from tests.backup.archives import segments_in, wait_archived, wait_recoverable
 from tests.kit.clients.scraping import page
 from tests.kit.simulation.loop import run_virtual
 
@@ -283,6 +283,7 @@ def test_a_rolling_restart_turns_encryption_on_and_off(tmp_path: Path, capsys: C
     with Cluster(options=Options(extra=(f"--snapshot-dir={place}", "--snapshot-changes=500ms"))) as cluster:
         first, second, third = cluster.start().members
         assert not archives_encrypted(first, place)
+        wait_recoverable(first, place)  # the rewind below needs a base snapshot
 
         restart_with(third, encrypt)
         eventually(lambda: f"not set on {first.name}, {second.name}" in status(capsys, third, "--cluster")[1], "keys")

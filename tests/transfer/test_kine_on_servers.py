@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -19,7 +20,7 @@ import pytest
 from dqlite_py.cli.main import main
 from harness.pki import Authority
 from harness.ports import free_ports
-from harness.processes import eventually, run, spawn
+from harness.processes import WAIT_TIMEOUT_S, eventually, run, spawn
 from tests.kit.requirements import require_program
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal
@@ -52,7 +53,7 @@ def program(name: str, package: str) -> str:
 
 
 @contextmanager
-def running(command: list[str], folder: Path, connect: Callable[[], Any]) -> Iterator[Any]:
+def running(command: list[str], folder: Path, connect: Callable[[], Any], stop: signal.Signals) -> Iterator[Any]:
     """Run a server as the owner of ``folder``, and yield the first connection to it."""
     refused = (psycopg.OperationalError, pymysql.err.OperationalError)
 
@@ -69,8 +70,8 @@ def running(command: list[str], folder: Path, connect: Callable[[], Any]) -> Ite
         with closing(eventually(connected, f"{command[0]} answers", 60.0)) as connection:
             yield connection
     finally:
-        process.kill()
-        process.wait(10.0)
+        process.send_signal(stop)
+        process.wait(WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -113,7 +114,8 @@ def postgresql(folder: Path, port: int, authority: Authority) -> Iterator[tuple[
     command += ["-h", "127.0.0.1", "--ssl=on", f"--ssl_ca_file={authority.path}"]
     command += [f"--ssl_cert_file={folder}/server.crt", f"--ssl_key_file={folder}/server.key"]
     where = {"host": str(folder), "port": port, "user": "postgres", "autocommit": True}
-    with running(command, folder, lambda: psycopg.connect(**where, dbname="postgres")) as first:
+    # After SIGKILL, PostgreSQL's child processes could still write to the directory while it is deleted.
+    with running(command, folder, lambda: psycopg.connect(**where, dbname="postgres"), signal.SIGQUIT) as first:
         first.execute("CREATE DATABASE kubernetes")
         with psycopg.connect(**where, dbname="kubernetes") as connection:
             yield f"postgres://postgres:secret@/kubernetes?host={folder}&port={port}", connection
@@ -133,7 +135,7 @@ def mysql(folder: Path, port: int, authority: Authority) -> Iterator[tuple[str, 
     command += ["--bind-address=127.0.0.1", f"--port={port}", f"--ssl-ca={authority.path}"]
     command += [f"--ssl-cert={folder}/server.crt", f"--ssl-key={folder}/server.key"]
     where = {"unix_socket": socket, "user": "root", "autocommit": True}
-    with running(command, folder, lambda: pymysql.connect(**where)) as connection:
+    with running(command, folder, lambda: pymysql.connect(**where), signal.SIGKILL) as connection:
         with connection.cursor() as cursor:
             cursor.execute("CREATE DATABASE kubernetes")
             cursor.execute("USE kubernetes")
