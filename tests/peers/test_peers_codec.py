@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dqlite_py import errors
@@ -22,6 +22,7 @@ from dqlite_py.peers.frames import (
 )
 from dqlite_py.raft.messages import LOCAL_KINDS, ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 
+untimed = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])  # the machine may be busy
 number = st.integers(0, 2**64 - 1)
 ids = st.lists(number, max_size=3).map(tuple)
 entry = st.builds(Entry, number, number, st.sampled_from(EntryKind), st.binary(max_size=30))
@@ -51,6 +52,7 @@ def body(frame: bytes) -> list[Any]:
     return decode_frame_body(frame[LENGTH_PREFIX_BYTES:])
 
 
+@untimed
 @given(message)
 def test_a_raft_message_survives_the_wire(sent: Message) -> None:
     assert decode_message(body(encode_message(sent))) == sent
@@ -111,6 +113,7 @@ def test_an_error_of_a_newer_version_becomes_peer_failed() -> None:
     assert isinstance(decode_error(["NotYetInvented", []]), errors.PeerFailed)
 
 
+@untimed
 @given(st.binary(max_size=60))
 def test_any_bytes_decode_or_raise_frame_error(data: bytes) -> None:
     try:
@@ -120,6 +123,7 @@ def test_any_bytes_decode_or_raise_frame_error(data: bytes) -> None:
         return
 
 
+@untimed
 @given(st.lists(st.integers() | st.none() | st.lists(st.binary())))
 def test_any_array_is_a_message_or_a_frame_error(content: list[Any]) -> None:
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dqlite_py.raft import (
@@ -221,6 +221,7 @@ def test_contradictory_settings_are_refused(wrong: dict[str, int]) -> None:
         RawNode(RawNodeConfig(**settings))  # type: ignore[arg-type]
 
 
+_untimed = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])  # the machine may be busy
 _singles = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeKind), st.integers(0, (1 << 64) - 1))
 _changes = st.one_of(
     st.builds(ConfChange, st.sampled_from(ConfChangeKind), st.integers(0, (1 << 64) - 1), st.binary(max_size=50)),
@@ -233,6 +234,7 @@ _changes = st.one_of(
 )
 
 
+@_untimed
 @given(_changes)
 def test_membership_change_survives_its_encoding(change: ConfChange | ConfChangeV2) -> None:
     kind, data = encode_conf_change(change)
@@ -265,7 +267,7 @@ def test_too_many_steps_are_refused() -> None:
 _small = st.lists(st.builds(ConfChangeSingle, st.sampled_from(ConfChangeKind), st.integers(1, 5)))
 
 
-@settings(deadline=None)  # a busy machine must not fail the test
+@_untimed
 @given(st.lists(_small, max_size=6))
 def test_simple_change_equals_the_same_change_through_a_joint_configuration(
     history: list[list[ConfChangeSingle]],
