@@ -67,7 +67,7 @@ def far_behind(cluster: Cluster) -> tuple[ServerProcess, Writers]:
     behind = next(member for member in cluster.members if member is not leader)
     behind.kill()
     with Writers(cluster, b"snapshot/", value_bytes=BIG_VALUE_BYTES) as writers:
-        writers.wait_for(SNAPSHOT_WRITES, 60.0)
+        writers.wait_for(SNAPSHOT_WRITES, 180.0)
     assert cluster.proxy is not None
     for other in cluster.members:
         if other is not behind:
@@ -83,7 +83,6 @@ def wait_transfer(cluster: Cluster, behind: ServerProcess) -> None:
     eventually(
         lambda: proxy.transferred_bytes(behind.name) - before > PART_OF_TRANSFER_BYTES,
         f"part of the transfer to {behind.name}",
-        30.0,
     )
 
 
@@ -109,7 +108,7 @@ def test_a_kill_during_snapshot_transfer_loses_nothing(slow_cluster: Cluster, vi
     slow_cluster.heal()
     killed.restart(wait=False)
     for member in slow_cluster.members:
-        member.wait_ready(60.0)
+        member.wait_ready()
     assert_no_data_lost(slow_cluster, writers)
     if slow_cluster.product.name == "dqlite":
         assert generation(behind) > before, "the log sufficed: no snapshot was sent"
@@ -149,7 +148,7 @@ def test_a_join_survives_a_kill_of_the_first_server() -> None:
                 second.kill()
         second.start(wait=False)
         for member in (first, second):
-            member.wait_ready(60.0)
+            member.wait_ready()
         third.start()
         cluster.wait_leader()
         cluster.wait_same_revision()

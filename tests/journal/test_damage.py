@@ -226,7 +226,7 @@ def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: Stoppe
     path = damage.file(site.data)
     damage.do(path)
     before = site.files()
-    done = run(site.server.command, timeout_s=20.0)
+    done = run(site.server.command)
     output = done.stdout + done.stderr
     assert done.returncode == REFUSED, output
     assert "Traceback" not in output

@@ -80,7 +80,7 @@ def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) 
     before = size_of(third)
     assert before > KEYS * len(VALUE)
     with BusyClient(third) as busy:
-        eventually(lambda: busy.done > 2, "the first requests", 10.0)
+        eventually(lambda: busy.done > 2, "the first requests")
         done = busy.done
         second.client.raw("/etcdserverpb.Maintenance/Defragment", b"", 60.0)
         meanwhile = busy.done - done
@@ -97,7 +97,7 @@ def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) 
             first.client.put(b"checkpoint", b"")
         return all(file_bytes(member) < before // 4 for member in cluster.members)
 
-    eventually(files_are_short, "shorter files on all members", 30.0)
+    eventually(files_are_short, "shorter files on all members")
 
 
 def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(cluster: Cluster) -> None:
@@ -107,7 +107,7 @@ def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(
     before = size_of(other)
     defragmenting = threading.Thread(target=_defragment, args=(other,))
     defragmenting.start()
-    eventually(lambda: size_of(other) < before, "the first steps", 20.0)
+    eventually(lambda: size_of(other) < before, "the first steps")
     leader.kill()
     defragmenting.join()
     cluster.wait_leader(cluster.running())

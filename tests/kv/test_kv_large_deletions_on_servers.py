@@ -1,4 +1,4 @@
-"""Deletions that exceed a log entry, on real servers with their default limits."""
+"""Deletions that exceed a log entry, on real servers with their default size limits."""
 
 from __future__ import annotations
 
@@ -106,9 +106,10 @@ def delete_under_watch(cluster: Cluster, keys: Keys, method: str, report: Callab
 
 
 def test_a_deletion_larger_than_an_entry_reaches_its_client_and_all_watchers() -> None:
-    with Cluster() as cluster:
-        LONG_KEYS.put(cluster.start().wait_leader())
-        follower = next(one for one in cluster.members if one is not cluster.leader())
+    with Cluster(options=Options(election_ms=5000)) as cluster:  # a busy machine must not cause an election
+        leader = cluster.start().wait_leader()
+        LONG_KEYS.put(leader)
+        follower = next(one for one in cluster.members if one is not leader)
         assert len(follower.client.time_to_live(LEASE, keys=True).keys) == LONG_KEYS.number
         delete_under_watch(cluster, LONG_KEYS, "prev_kv")
         assert_empty_and_identical(cluster)

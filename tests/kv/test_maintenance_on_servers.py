@@ -14,6 +14,7 @@ from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
+from tests.kit.check import check
 
 pytestmark = pytest.mark.process
 
@@ -32,7 +33,8 @@ def hash_of(member: ServerProcess) -> int:
 
 @pytest.fixture
 def compared() -> Iterator[Cluster]:
-    options = Options(extra=("--experimental-corrupt-check-time=500ms", "--snapshot-count=20"))
+    # The alarm names the member that differs from the leader, so a stall must not elect the damaged one.
+    options = Options(election_ms=5000, extra=("--experimental-corrupt-check-time=500ms", "--snapshot-count=20"))
     with Cluster(options=options) as cluster:
         yield cluster.start()
 
@@ -67,7 +69,8 @@ def into_the_file(member: ServerProcess) -> None:
             member.client.put(b"busy", bytes(1000))
         return any(holds(path) for path in member.address.data_dir.rglob("*.sqlite"))
 
-    eventually(written, "a checkpoint", 30.0)
+    eventually(written, "a checkpoint")
+    check(member.client, checkpoint=True)  # a restart would undo an unfinished checkpoint, and with it the damage
 
 
 @pytest.mark.core
@@ -79,7 +82,7 @@ def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compar
     member.kill()
     damage(member)
     member.start()
-    raised = eventually(lambda: alarms_of(member), "an alarm", 30.0)
+    raised = eventually(lambda: alarms_of(member), "an alarm")
     assert raised == [(member_id, rpc.CORRUPT)]
     for other in compared.members:
         with pytest.raises(RpcFailed) as refusal:
@@ -122,7 +125,7 @@ def test_status_names_a_damaged_read_replica_while_the_voter_accepts_writes(
         eventually(is_reported, "a finding", 60.0)
         voter.client.put(b"k", b"v")
         if not is_previous_release:
-            assert replica.wait_exit(30.0) == 1
+            assert replica.wait_exit() == 1
             assert b"docs/read-replicas.md" in replica.log()
 
 
@@ -135,7 +138,7 @@ def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared
     member.kill()
     damage(member)
     member.start(wait=False, command=[*member.command, "--initial-corrupt-check"])
-    assert member.wait_exit(30.0) == 1
+    assert member.wait_exit() == 1
     last = member.log().decode().strip().splitlines()[-1]
     assert "differs" in last
 
@@ -155,7 +158,7 @@ def test_auto_compaction_discards_old_history(flags: tuple[str, ...]) -> None:
                 return refusal.text == "etcdserver: mvcc: required revision has been compacted"
             return False
 
-        eventually(gone, "auto compaction", 20.0)
+        eventually(gone, "auto compaction")
         assert client.range(b"k").kvs[0].value == b"2"
 
 
@@ -184,4 +187,4 @@ def test_a_downgrade_is_visible_on_all_members_and_survives_a_restart() -> None:
             assert shown(member) == (True, "3.5.0")
         assert downgrade(third, "CANCEL") == "3.6"
         cluster.wait_same_revision()
-        eventually(lambda: [*map(shown, cluster.members)] == [(False, "")] * 3, "the end", 10.0)
+        eventually(lambda: [*map(shown, cluster.members)] == [(False, "")] * 3, "the end")

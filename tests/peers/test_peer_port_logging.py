@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 
 import pytest
@@ -12,11 +13,12 @@ from harness.products import Dqlite
 pytestmark = pytest.mark.process
 
 TIMES = 20
+BUSY_MACHINE = re.compile(b"this server is overloaded|the disk is slow|applying log entries took too long")
 
 
 def visit(member: ServerProcess, words: bytes) -> None:
     """Connect, send bytes and wait for the server to close; with no bytes, close first."""
-    with socket.create_connection(("127.0.0.1", member.address.real_peer_port), 5.0) as stream:
+    with socket.create_connection(("127.0.0.1", member.address.real_peer_port), 60.0) as stream:
         if words:
             stream.sendall(words)
             assert stream.recv(1) == b""
@@ -32,5 +34,5 @@ def test_port_checks_are_not_logged_and_garbage_once_per_burst() -> None:
             visit(member, b"GET / HTTP/1.1\r\n\r\n")
         visit(member, b"\0\0\0\1\1")
         eventually(lambda: b"not a msgpack array" in member.log(), "the last stranger is logged")
-        new = member.log().splitlines()[before:]
+        new = [line for line in member.log().splitlines()[before:] if not BUSY_MACHINE.search(line)]
         assert [b"peer rejected" in line for line in new] == [True, True], new

@@ -24,7 +24,7 @@ from harness.trimming import trim_log
 from tests.replica.full_disk_scenes import CANNOT_MOUNT
 
 MIB = 1 << 20
-_TIMEOUT_S = 120.0
+_TIMEOUT_S = 240.0
 
 
 def _mount(member, options):

@@ -74,7 +74,7 @@ def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, le
         victim.start()
         found = {pair.key: pair.value for pair in victim.client.prefix(b"key ").kvs}
         assert found == {b"key %d" % number: value(number) for number in range(PUTS)}
-        eventually(lambda: kept(victim), "the damaged file is kept", timeout_s=30.0)
+        eventually(lambda: kept(victim), "the damaged file is kept")
         log = victim.log()
         (log_line,) = [line for line in log.splitlines() if b"database file damaged" in line]
         assert b"etcd.sqlite" in log_line

@@ -14,13 +14,12 @@ import pytest
 from dqlite_py.journal import manifest
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core.entries import CreateDatabaseEntry, FramesEntry, decode
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs import frames
-from harness.processes import Cluster, ServerProcess, eventually
-from harness.products import Dqlite
+from harness.processes import Cluster
+from harness.products import Dqlite, Options
 from tests.kit.check import assert_identical_files, check
 
 pytestmark = pytest.mark.process
@@ -84,26 +83,13 @@ def rebuilt(entries: list[Entry]) -> bytes:
     return bytes(image)
 
 
-def hand_leadership(cluster: Cluster, heir: ServerProcess) -> None:
-    """Transfer leadership to ``heir``, and wait until it is the leader."""
-    target = heir.client.status().header.member_id
-
-    def handed() -> bool:
-        if cluster.leader() is not heir:
-            request = rpc.MoveLeaderRequest(targetID=target)
-            cluster.wait_leader().client.call(request)
-        return cluster.leader() is heir
-
-    eventually(handed, f"{heir.name} leads")
-
-
 @pytest.mark.dqlite_only
 def test_a_followers_log_holds_the_pages_of_the_whole_database(tmp_path: Path) -> None:
-    with Cluster(Dqlite()) as cluster:
+    with Cluster(Dqlite(), options=Options(election_ms=5000)) as cluster:  # the leader must outlast a stall
         cluster.start()
         # Only the first server has the log from its start; the others joined with a snapshot.
         follower, leader, _ = cluster.members
-        hand_leadership(cluster, leader)
+        cluster.move_leader_to(leader)
         for number in range(WRITES):
             leader.client.put(b"wire/%03d" % number, b"value of %d" % number)
         cluster.wait_same_revision()

@@ -28,7 +28,7 @@ def test_puts_and_reads_succeed_while_the_leaders_disk_is_stalled(tmp_path: Path
         for number in range(100):
             leader.client.put(b"%d" % number, b"kept")
         assert leader.client.get(b"99") == b"kept"
-        assert cluster.leader() is leader
+        assert cluster.wait_leader() is leader
         leader.kill()
         disk.set_sync_delay_ms(0)
         leader.start()

@@ -29,9 +29,11 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def _copy(member: ServerProcess) -> Path:
-    """Copy a member's data directory, even while the server is running."""
+    """Copy a member's data directory, as a crash of the running server would leave it."""
     copy = member.address.directory / "copy"
-    shutil.copytree(member.address.data_dir, copy)
+    member.pause()
+    shutil.copytree(member.address.data_dir, copy, ignore=shutil.ignore_patterns("*.tmp"))
+    member.resume()
     return copy
 
 
@@ -132,7 +134,8 @@ def test_starting_a_copy_of_a_running_member_stops_no_member(cluster: Cluster, t
     for port in ports:
         old, new = f":{getattr(own, port)}", f":{getattr(address, port)}"
         command = [flag.replace(old, new) for flag in command]
-    shutil.copytree(own.data_dir, address.data_dir)
+    address.directory.mkdir(parents=True)
+    _copy(member).rename(address.data_dir)
     twin = ServerProcess(address, command)
     try:
         twin.start(wait=False)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from harness.processes import Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options, under_test
 from tests.kit.check import assert_identical_files
 from tests.kit.clients.register import Readers
@@ -22,6 +22,7 @@ pytestmark = pytest.mark.process
 SEED = int(os.environ.get("FAULT_SEED", "1"))
 FAULTS = int(os.environ.get("FAULTS", "3"))
 LINK_DELAY_S = 0.05
+PROGRESS_TIMEOUT_S = 180.0  # a paused or isolated member makes every third put time out
 
 
 class Faults:
@@ -41,7 +42,7 @@ class Faults:
         ]
 
     def _progress(self) -> None:
-        self._writers.wait_for(self._choose.randrange(20, 200), 60.0)
+        self._writers.wait_for(self._choose.randrange(20, 200), PROGRESS_TIMEOUT_S)
 
     def kill(self, victim: ServerProcess) -> None:
         victim.kill()
@@ -100,8 +101,7 @@ def test_no_write_is_lost_and_no_read_is_stale_under_random_faults() -> None:
                 fault = choose.choice(faults.kinds)
                 print(f"seed {SEED}, fault {number}: {fault.__name__} {victim.name}", flush=True)
                 fault(victim)
-                cluster.wait_leader(timeout_s=30.0)
-                readers.put(cluster.wait_leader().client)
+                eventually(lambda: readers.put(cluster.wait_leader().client) is None, "a put is acknowledged")
                 for member in cluster.members:
                     readers.wait_for_reads(member)
         cluster.wait_same_revision(60.0)

@@ -17,6 +17,7 @@ from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.vfs.frames import FrameBatch
+from harness.processes import eventually
 from tests.kit.simulation.replicated import ManualClock, assert_equal, create, execute, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -119,11 +120,17 @@ def test_readers_racing_injection_see_whole_commits_in_order(tmp_path: Path) -> 
     stop = Event()
     racers = [RacingReader(follower, stop) for _ in range(2)]
     checkpoints = CheckpointLoop(follower, stop)
-    for batch in batches:
-        follower.inject_commit(batch)
-    stop.set()
+    try:
+        for batch in batches[: count // 2]:
+            follower.inject_commit(batch)
+        eventually(lambda: checkpoints.wrong or checkpoints.complete, "a complete checkpoint")
+        eventually(lambda: all(racer.wrong or racer.reads > 50 for racer in racers), "reads on both threads")
+        for batch in batches[count // 2 :]:
+            follower.inject_commit(batch)
+    finally:
+        stop.set()
     for thread in (*(racer.thread for racer in racers), checkpoints.thread):
-        thread.join(10)
+        thread.join(60)
         assert not thread.is_alive()
     assert [racer.wrong for racer in racers] == [[], []]
     assert checkpoints.wrong == []

@@ -91,9 +91,7 @@ def test_a_lease_renewed_through_a_follower_outlives_the_leader(cluster: Cluster
     client.put(b"leased", b"v", lease=lease_id)
     leader.kill()
     for _ in range(RENEWALS_AFTER_KILL):
-        eventually(
-            lambda: keep_alive(client, lease_id) == LEASE_TTL_S, "the lease is renewed", timeout_s=10.0, poll_s=0.5
-        )
+        eventually(lambda: keep_alive(client, lease_id) == LEASE_TTL_S, "the lease is renewed", poll_s=0.5)
         assert client.get(b"leased", serializable=True) == b"v"
 
 
@@ -110,7 +108,6 @@ def test_an_unrenewed_lease_expires_after_a_failover_and_not_early(cluster: Clus
         eventually(
             lambda member=member: not member.client.prefix(b"leased/", serializable=True).kvs,
             f"the keys are gone on {member.name}",
-            timeout_s=15.0,
         )
         assert time.monotonic() - granted_s >= LEASE_TTL_S
     cluster.wait_leader()
