@@ -25,7 +25,7 @@ from jepsen.availability import availability, operation_counts
 from jepsen.checkers.result import Result
 from jepsen.checkers.rewind import RESTORED
 from jepsen.convergence import check_convergence
-from jepsen.history import HistoryWriter, pair_events
+from jepsen.history import OK, HistoryWriter, pair_events
 from jepsen.invalid_clients import check_invalid_clients
 from jepsen.nemesis import all_nemeses
 from jepsen.nemesis.nemesis import Nemesis
@@ -67,7 +67,8 @@ class Options:
     """The parameters of a run.
 
     Without ``report``, the page, plots and EDN are written only if the run is not valid. With
-    ``aged``, the cluster starts in the state of ``harness.aging``.
+    ``aged``, the cluster starts in the state of ``harness.aging``. After the last fault, the clients
+    continue until ``min_successes`` operations of the run have succeeded, or for RECOVERY_LIMIT_S.
     """
 
     workload: str
@@ -82,6 +83,7 @@ class Options:
     report: bool = True
     directory: Path | None = None
     aged: bool = False
+    min_successes: int = 0
 
     @property
     def title(self) -> str:
@@ -240,6 +242,7 @@ class Run:
             thread.start()
         try:
             self._inject_faults(cluster, history, nemesis)
+            self._await_successes(history)
         finally:
             self._stopping.set()
             for thread in threads:
@@ -304,6 +307,12 @@ class Run:
                 return
             self._stopping.wait(0.1)
 
+    def _await_successes(self, history: HistoryWriter) -> None:
+        end_s = time.monotonic() + RECOVERY_LIMIT_S
+        while sum(event.type == OK for event in history.events) < self.options.min_successes:
+            if not self._pause(0.1, end_s):
+                return
+
     def _record_detail(self, text: str, history: HistoryWriter) -> None:
         history.nemesis("detail", self.options.nemesis, text[:600])
         self._progress(text)
@@ -340,7 +349,7 @@ class Run:
         checked = self._workload.check(operations, history.events) if operations else []
         results = [result.to_json() for result in (*checked, *self._results)]
         options = asdict(self.options)
-        del options["directory"], options["report"]
+        del options["directory"], options["report"], options["min_successes"]
         outcome = {
             **options,
             "network": network,

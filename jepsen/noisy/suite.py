@@ -21,7 +21,7 @@ from jepsen.checkers.set_full import check_sets
 from jepsen.checkers.watches import check_watches
 from jepsen.checkers.whole_store import KV_FUNCTIONS
 from jepsen.history import Event, pair_events, read_history
-from jepsen.nodes.cluster import Cluster
+from jepsen.nodes.cluster import LEADER_TIMEOUT_S, Cluster
 from jepsen.nodes.machine import describe_machine
 from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import SERVER_OPTIONS, find_product
@@ -154,7 +154,7 @@ class Suite:
         with Cluster(*parts, options=settings, prepare=prepare) as cluster:
             try:
                 cluster.start(MEMBERS)
-                accounts.set_up(cluster.wait_leader().client)
+                accounts.set_up(cluster.wait_leader(LEADER_TIMEOUT_S * self._options.time_factor).client)
                 yield
             finally:
                 self._errors += [f"{log} contains a traceback" for log in copy_logs(cluster, self._directory)]

@@ -58,12 +58,14 @@ class HttpFeed(HttpAppends):
 
     def close(self, session: Session) -> None:
         super().close(session)
-        last = ["append", f"{self.key_prefix}1", next(self._values)]
+        last: list[Any] = []
 
         def write(client: EtcdClient) -> Reply:
             return Reply(self._in_one_request(session, client, [last], ""))
 
         def written() -> bool:
+            nonlocal last  # each attempt appends a new element, because a failed one may have taken effect
+            last = ["append", f"{self.key_prefix}1", next(self._values)]
             return session.perform("txn", write, value=[last]) is not None
 
         session.retry_until(written, within_s=SETUP_TIMEOUT_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -27,6 +28,7 @@ from tests.kit.requirements import MOUNTS
 SECONDS = 8.0
 FEW_SECONDS = 4.0
 TWO_SECONDS = 2.0
+MIN_SUCCESSES = 21
 
 
 class AllSql(Workload):
@@ -50,6 +52,7 @@ class AllSql(Workload):
 
     def close(self, session: Session) -> None:
         for workload in self._all:
+            workload.step(session)  # a workload that no client has chosen would have nothing to check
             workload.close(session)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
@@ -89,11 +92,12 @@ def test_a_short_run_is_valid(
             clients=6,
             rate_per_s=60.0,
             directory=tmp_path / "run",
+            min_successes=MIN_SUCCESSES,
         )
     )
     wrong = [each for each in outcome["results"] if not each["valid"]]
     assert outcome["verdict"] == "valid", (wrong, outcome["errors"])
-    assert outcome["operations"]["ok"] > 20
+    assert outcome["operations"]["ok"] >= MIN_SUCCESSES
     assert outcome["availability"]["faults"] >= 1
     operations = pair_events(read_history(outcome["history"]))
     assert len(operations) == outcome["operations"]["total"]
@@ -102,11 +106,12 @@ def test_a_short_run_is_valid(
 @pytest.mark.process
 @pytest.mark.requires(MOUNTS)
 def test_a_short_run_from_the_aged_state_is_valid(tmp_path: Path) -> None:
-    outcome = execute(Options("kv", "snapshot", time_limit_s=15.0, report=False, directory=tmp_path / "run", aged=True))
+    options = Options("kv", "snapshot", time_limit_s=15.0, report=False, aged=True, min_successes=MIN_SUCCESSES)
+    outcome = execute(replace(options, directory=tmp_path / "run"))
     results = {each["checker"]: each for each in outcome["results"]}
     assert outcome["verdict"] == "valid", (outcome["seed"], results, outcome["errors"], outcome["crashes"])
     assert not outcome["age"]["second_copy_fits"]
-    assert outcome["operations"]["ok"] > 20
+    assert outcome["operations"]["ok"] >= MIN_SUCCESSES
     assert len(results["convergence"]["stats"]["compared"]) == 4
 
 

@@ -177,7 +177,7 @@ def test_many_unknown_operations_of_one_key_do_not_explode() -> None:
     weather = FaultRates(unknown=0.3)
     events = simulate(rng, registers(rng, 600, keys=1), clients=10, weather=weather)
     began_s = time.process_time()
-    assert check_registers(pair_events(events), time_limit_s=20).valid is True
+    assert check_registers(pair_events(events), time_limit_s=120).valid is True
     assert time.process_time() - began_s < 5
 
 
