@@ -10,13 +10,12 @@ request in such a batch.
 
 from __future__ import annotations
 
-import socket
 import sys
 import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,6 +32,7 @@ from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
 from harness.etcd_client import EtcdClient, Login, prefix_end
+from harness.ports import free_ports
 from harness.processes import eventually
 
 PRODUCT: Final = "/dqlite_py/"
@@ -132,13 +132,18 @@ class CallRecorder:
         way.calls.append((depth, _relative_path(file), frame.f_code.co_qualname))
         way.jumps += caller != file
 
-    def record(self, request: Callable[[], object]) -> dict[str, CallTrace]:
-        """Run ``request`` and return the calls of each member and of the client on this thread."""
+    def record(self, request: Callable[[], object], members: Collection[str] = ()) -> dict[str, CallTrace]:
+        """Run ``request`` and return the calls of each member and of the client on this thread.
+
+        The recording lasts until all ``members`` have run, because a response waits only for a majority.
+        """
         traces: dict[str, CallTrace] = {}
         self._traces = traces
         sys.setprofile(self._on_profile_event)
         try:
             request()
+            sys.setprofile(None)
+            eventually(lambda: all(member in traces for member in members), "each member runs", START_S)
             time.sleep(SETTLE_S)
         finally:
             sys.setprofile(None)
@@ -161,14 +166,6 @@ def _depth(frame: FrameType) -> tuple[int, str]:
 
 def _relative_path(file: str) -> str:
     return file.rpartition(PRODUCT)[2]
-
-
-def free_urls(count: int) -> list[str]:
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [f"http://127.0.0.1:{one.getsockname()[1]}" for one in sockets]
 
 
 class Way(NamedTuple):
@@ -203,7 +200,7 @@ class TracedCluster:
     def __init__(self, stack: ExitStack, recorder: CallRecorder) -> None:
         self.recorder, self._stack = recorder, stack
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        urls = free_urls(6)
+        urls = [f"http://127.0.0.1:{port}" for port in islice(free_ports(), 6)]
         self._addresses = [url.removeprefix("http://") for url in urls[:3]]
         nodes = [
             dqlite_py.Node(
@@ -355,7 +352,7 @@ class TracedCluster:
         for _ in range(_WARM_UP_REQUESTS):
             self.recorder.record(way.request)
         while True:
-            traces = self.recorder.record(way.request)
+            traces = self.recorder.record(way.request, way.roles)
             yield {
                 role: traces.get(member, CallTrace()).per_request(way.concurrent_requests)
                 for member, role in way.roles.items()

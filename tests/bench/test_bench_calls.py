@@ -14,7 +14,7 @@ ROW = re.compile(r"\| (?P<way>[\w-]+) \| (?P<who>[\w ]+) \| (?P<calls>\d+)( \| \
 @pytest.mark.process
 def test_the_calls_of_each_request_are_counted_and_printed() -> None:
     command = [sys.executable, "-m", "bench", "calls", "--repetitions", "5", "--way", "put"]
-    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=240)
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=540)
     assert done.returncode == 0, done.stderr
     found = {(row["way"], row["who"]): int(row["calls"]) for row in ROW.finditer(done.stdout)}
     assert len(found) == 35

@@ -23,6 +23,8 @@ def test_every_step_is_measured_on_both_products(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(growth, "REPEAT_S", 0.0)
     monkeypatch.setattr(growth, "TTL_S", 5)
     monkeypatch.setattr(growth, "MAX_LEASES", 20)
+    # An election would fail a request. This timeout still allows leases of TTL_S.
+    monkeypatch.setattr(growth, "QUOTA_FLAGS", (*growth.QUOTA_FLAGS, "--election-timeout=3000"))
     flags = ["growth", f"--keys={KEYS}", "--megabytes=2", "--etcd=3.5.1", f"--out={tmp_path}"]
     arguments = command.build_parser().parse_args(flags)
     assert arguments.command(arguments) == 0
