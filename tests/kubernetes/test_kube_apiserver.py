@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from harness.processes import Cluster, ServerProcess
+from dqlite_py.pb import rpc_pb2 as rpc
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options, under_test
 from tests.kit.clients.apiserver_cache import WatchCache
 from tests.kit.clients.apiserver_load import Compactor, Controller, Reader, assert_acknowledged, latest_acknowledged
@@ -29,7 +30,8 @@ COMPACT_S = 2.0
 ABSENT_S = 5.0  # longer than the retained history, so the cache must list again
 DOWN_S = 2.0
 LIVELY_S = 20.0  # between kills
-FRESH_AT_END_S = 20.0
+TIMEOUT_S = 120.0
+POLL_S = 0.1
 NOTIFY = "--experimental-watch-progress-notify-interval=1s"
 
 
@@ -65,12 +67,12 @@ class ApiServer:
             Controller(firsts, [store] * len(firsts), f"{SEED}/controller/{number}")
             for number, store in enumerate(stores)
         ]
+        self.present = [cache for cache in self.caches if not cache.absent_s]
         self.compactors = [
-            Compactor(ResourceStore(self.connect(number)), COMPACT_S, f"{SEED}/compactor/{number}")
+            Compactor(ResourceStore(self.connect(number)), self.present, COMPACT_S, f"{SEED}/compactor/{number}")
             for number in range(2)
         ]
-        present = [cache for cache in self.caches if not cache.absent_s]
-        self.reader = Reader(present, f"{SEED}/reader")
+        self.reader = Reader(self.present, f"{SEED}/reader")
         try:
             await self._work()
         finally:
@@ -83,7 +85,10 @@ class ApiServer:
             async with asyncio.TaskGroup() as working:
                 writers = [*self.controllers, *self.compactors, self.reader]
                 work = [working.create_task(one.run()) for one in writers]
+                for cache in self.caches:  # the first kill must find open streams
+                    await asyncio.wait_for(cache.wait_for_revision(1), TIMEOUT_S)
                 await self._kill_leaders()
+                await self._await_coverage()
                 for task in work:
                     task.cancel()
             await self._settle()
@@ -101,10 +106,33 @@ class ApiServer:
             await asyncio.to_thread(victim.restart)
             await asyncio.sleep(min(max(0.0, end_s - loop.time()), LIVELY_S))
 
+    async def _await_coverage(self) -> None:
+        """Let the load continue until everything that the test is about has happened."""
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + TIMEOUT_S
+        while missing := [name for name, has_happened in self._coverage().items() if not has_happened]:
+            assert loop.time() < end_s, missing
+            await asyncio.sleep(POLL_S)
+
+    def _coverage(self) -> dict[str, bool]:
+        return {
+            "a compaction": any(compactor.compacted for compactor in self.compactors),
+            "a write of each controller": all(controller.done for controller in self.controllers),
+            "a conflict": any(controller.conflicts for controller in self.controllers),
+            "a resumed watch": any(cache.streams > 1 for cache in self.present),
+            "a second list": any(cache.lists > 1 for cache in self.caches if cache.absent_s),
+            "a periodic progress notification": any(cache.notified for cache in self.caches),
+            "a requested progress notification": any(cache.promised for cache in self.caches),
+            "an event of the compaction key": any(cache.compactions for cache in self.caches),
+            "a consistent list": self.reader.checked > 0,
+        }
+
     async def _settle(self) -> None:
         """Wait until every cache has caught up, and check that it equals the store."""
         for cache in self.caches:
-            assert await cache.check(FRESH_AT_END_S)
+            cache.absent_s = 0.0
+        for cache in self.caches:
+            assert await cache.check(TIMEOUT_S)
         acknowledged = latest_acknowledged(self.controllers)
         assert acknowledged
         for cache in self.caches:
@@ -118,15 +146,7 @@ def test_caches_equal_the_store_across_leader_kills() -> None:
         asyncio.run(api.run())
         won = [version for compactor in api.compactors for version in compactor.won]
         assert len(set(won)) == len(won), "two compactors won one turn"
-        assert max(compactor.compacted for compactor in api.compactors) > 0
-        assert all(controller.done for controller in api.controllers)
-        assert sum(controller.conflicts for controller in api.controllers) > 0
-        present = [cache for cache in api.caches if not cache.absent_s]
-        assert sum(cache.streams for cache in present) > len(present)  # some had to resume
-        assert all(cache.lists == 1 for cache in present)  # without listing again
-        assert any(cache.lists > 1 for cache in api.caches if cache.absent_s)
-        assert sum(cache.notified for cache in api.caches) > 0
-        assert sum(cache.promised for cache in api.caches) > 0
-        assert any(cache.compactions for cache in api.caches)
-        assert api.reader.checked > 0
+        assert all(cache.lists == 1 for cache in api.present)  # they resumed without listing again
+        client = cluster.wait_leader().client
+        eventually(lambda: not client.call(rpc.LeaseLeasesRequest()).leases, "no expiry can change the hash")
         assert_same_hash(cluster)

@@ -210,10 +210,15 @@ class WatchCache:
 
     async def _wait(self, wanted: int) -> None:
         try:
-            async with asyncio.timeout(PROGRESS_REQUEST_INTERVAL_S), self._moved:
-                await self._moved.wait_for(lambda: self.revision >= wanted)
+            async with asyncio.timeout(PROGRESS_REQUEST_INTERVAL_S):
+                await self.wait_for_revision(wanted)
         except TimeoutError:
             return
+
+    async def wait_for_revision(self, wanted: int) -> None:
+        """Wait until the cache has reached a revision, without requesting a progress notification."""
+        async with self._moved:
+            await self._moved.wait_for(lambda: self.revision >= wanted)
 
     async def check(self, wait_s: float = FRESH_WAIT_S) -> bool:
         """Compare with the store at the cache's own revision; False if that is compacted."""

@@ -100,10 +100,12 @@ class Controller:
 class Compactor:
     """One API server's compactor.
 
-    The one that updates the compaction key compacts to its old value.
+    The one that updates the compaction key compacts to its old value. It first waits for ``caches``
+    to reach that revision, for which Kubernetes gives them five minutes.
     """
 
-    def __init__(self, store: ResourceStore, interval_s: float, seed: str) -> None:
+    def __init__(self, store: ResourceStore, caches: list[WatchCache], interval_s: float, seed: str) -> None:
+        self._caches = caches
         self._rng = random.Random(seed)
         self._store = store
         self._interval_s = interval_s
@@ -129,6 +131,8 @@ class Compactor:
         self._version += 1
         self.won.append(self._version)
         if revision:
+            for cache in self._caches:
+                await cache.wait_for_revision(revision)
             await self._store.compact(revision)
             self.compacted = revision
 
