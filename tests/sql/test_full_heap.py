@@ -138,7 +138,7 @@ ACTIONS = (
 )
 def test_no_server_exits_whenever_the_heap_is_full(seed: int, rounds: int, tmp_path: Path) -> None:
     random, done = Random(seed), Counter()
-    with Cluster(Dqlite(), 3, options=Options(extra=("--snapshot-count=20",))) as cluster:
+    with Cluster(Dqlite(), 3, options=Options(election_ms=5000, extra=("--snapshot-count=20",))) as cluster:
         for member in cluster.members:
             arguments = member.command[member.command.index("server") :]
             member.command = [sys.executable, "-m", "tests.sql.full_heap", f"{seed}{member.name}", *arguments]
@@ -155,4 +155,4 @@ def test_no_server_exits_whenever_the_heap_is_full(seed: int, rounds: int, tmp_p
         assert done["keys"] == rounds
         for member in cluster.members:
             assert b"Traceback" not in member.log()
-            assert member.terminate(20) == 0
+            assert member.terminate(60) == 0

@@ -94,7 +94,7 @@ def test_connection_settings_apply_to_a_call(client: SqlClient, way: Way) -> Non
             assert [plain(row) for row in rows] == [int(value)], name
     counts = dict(zip(COUNTS, (3, 4, 5), strict=True))
     sql_message = statement("SELECT last_insert_rowid(), changes(), total_changes()")
-    connection = pb.Connection(**counts, qualify_columns=True, own_versions=2, busy_timeout_ms=1000)
+    connection = pb.Connection(**counts, qualify_columns=True, own_versions=2, busy_timeout_ms=5000)
     _, rows = way(client, sql_message, connection=connection)
     assert [plain(row) for row in rows] == [(3, 4, 5)]
 

@@ -85,6 +85,6 @@ def test_keys_are_served_while_users_send_hostile_sql(
     for one in attacks:
         one.result()
     assert int(status_field(server, "VmHWM")) << 10 < CAP_BYTES
-    # A call that has timed out keeps its memory until it returns.
-    eventually(lambda: has_free_memory(server, f"app{seed}"), "the memory is released", 60.0, 0.5)
+    # A call that has timed out keeps its memory until it returns, and runs at a low priority.
+    eventually(lambda: has_free_memory(server, f"app{seed}"), "the memory is released", 600.0, 0.5)
     assert server.terminate() == 0

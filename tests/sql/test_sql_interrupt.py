@@ -13,7 +13,8 @@ import pytest
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT
 from harness.etcd_client import RpcFailed
-from harness.processes import Cluster, eventually
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Options
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SERVICE, SqlClient
 from tests.kit.simulation.sql_cluster import statement
@@ -32,6 +33,12 @@ def cluster(shared_cluster: Cluster) -> Cluster:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
         assert not client.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
     return shared_cluster
+
+
+def wait_until_running(leader: ServerProcess, cpu_s: float) -> None:
+    """Wait until the leader has used ``cpu_s`` more CPU time, which shows that an endless statement runs."""
+    before_s = scrape(leader).value(CPU)
+    eventually(lambda: scrape(leader).value(CPU) > before_s + cpu_s, "the statement runs")
 
 
 def interrupted(clients: list[SqlClient], key: str, running: Future[Any]) -> Any:
@@ -76,6 +83,8 @@ def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
                 # The earlier interrupt does not carry over.
                 assert not running.result().HasField("error")
                 continue
+            if not goes_on:  # SQLite rolls nothing back if a write is interrupted while it is compiled
+                wait_until_running(cluster.wait_leader(), 0.2)
             answer = interrupted(clients, "0:talk", running)
         assert (answer.error.message, answer.open) == ("interrupted", goes_on)
     requests.put(None)
@@ -105,15 +114,14 @@ def write_endlessly(client: SqlClient, in_transaction: bool) -> object:
 def test_a_statement_whose_member_fails_does_not_block_other_writers(in_transaction: bool) -> None:
     """The other writer gives up each attempt sooner than the leader can detect the failure."""
     impatient = pb.Connection(busy_timeout_ms=100)
-    with ThreadPoolExecutor(1) as thread, Cluster(size=3) as servers:
+    with ThreadPoolExecutor(1) as thread, Cluster(size=3, options=Options(election_ms=5000)) as servers:
         leader = servers.start().wait_leader()
         follower = next(member for member in servers.members if member is not leader)
         with closing(SqlClient(leader.address.client)) as staying, closing(SqlClient(follower.address.client)) as lost:
             staying.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
             assert not staying.execute(NAME, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)").error.code
-            before_s = scrape(leader).value(CPU)
             running = thread.submit(write_endlessly, lost, in_transaction)
-            eventually(lambda: scrape(leader).value(CPU) > before_s + 0.5, "the statement runs")
+            wait_until_running(leader, 0.5)
             follower.kill()
             with pytest.raises(RpcFailed):
                 running.result()

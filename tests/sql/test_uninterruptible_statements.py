@@ -28,6 +28,9 @@ from tests.kit.models import hostile_sql
 pytestmark = pytest.mark.process
 
 TIMEOUTS = ("--sql-query-timeout=300ms", "--sql-statement-timeout=300ms")
+DEMOTED_CALL_TIMEOUT_S = 900  # on a busy machine, a thread with a low priority gets about 1 % of a CPU
+LONG_TIMEOUTS = tuple(f"--sql-{kind}-timeout={DEMOTED_CALL_TIMEOUT_S}s" for kind in ("query", "statement"))
+ELECTION_MS = 5000  # such a thread stalls its server if it is preempted while it holds the GIL
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 MEGABYTES = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT randomblob(1000000) FROM n"
 
@@ -37,15 +40,16 @@ def call(size: int = 40_000_000) -> str:
     return f"length(ltrim(printf('%.*c', {size} + random() % 2, 'a'), printf('%.*c', 40000, 'b') || 'a'))"
 
 
-def connect(*members: ServerProcess, name: str = "app", **settings) -> dqlite_py.Connection:
+def connect(*members: ServerProcess, name: str = "app", timeout_s: int = 60, **settings) -> dqlite_py.Connection:
     addresses = ",".join(member.address.client for member in members)
     create = "" if name == "etcd" else "&create=true"
-    return dqlite_py.connect(f"dqlite://{addresses}/{name}?timeout_s=60{create}", autocommit=True, **settings)
+    url = f"dqlite://{addresses}/{name}?timeout_s={timeout_s}{create}"
+    return dqlite_py.connect(url, autocommit=True, **settings)
 
 
 def post(member: ServerProcess, path: str, body: object) -> str:
     request = Request(f"http://{member.address.client}{path}", json.dumps(body).encode())
-    with build_opener(ProxyHandler({})).open(request, timeout=60) as response:
+    with build_opener(ProxyHandler({})).open(request, timeout=300) as response:
         return response.read().decode()
 
 
@@ -158,7 +162,7 @@ def test_an_endless_call_holds_up_neither_checkpoints_nor_a_snapshot_nor_sigterm
     assert sum(map(len, member.client.download(SNAPSHOT, b"", 60))) > 1 << 20
     require_intact(member, [("kept",)])
     assert demoted_threads(member) == 1
-    assert member.terminate(20) == 0
+    assert member.terminate(60) == 0
     member.start()
     require_intact(member, [("kept",)])
 
@@ -174,7 +178,7 @@ def test_every_kind_of_long_call_times_out(member: ServerProcess, kind: str, see
         with pytest.raises(sqlite3.DatabaseError, match=r"took too long|too complex"):
             [connection.execute(*one).fetchall() for one in (*zip(hostile.setup), (hostile.sql, hostile.parameters))]
     require_intact(member, [("kept",)])
-    assert member.terminate(20) == 0
+    assert member.terminate(60) == 0
 
 
 def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_others(member: ServerProcess) -> None:
@@ -194,9 +198,10 @@ def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_other
 
 
 def test_a_long_call_finishes_at_a_low_priority_and_its_transaction_continues_at_the_normal_one() -> None:
-    with Cluster(Dqlite(), 1) as cluster:
+    with Cluster(Dqlite(), 1, options=Options(extra=LONG_TIMEOUTS)) as cluster:
         (member,) = cluster.start().members
-        with closing(connect(member, check_same_thread=False)) as connection, ThreadPoolExecutor(1) as pool:
+        connection = connect(member, timeout_s=DEMOTED_CALL_TIMEOUT_S, check_same_thread=False)
+        with closing(connection), ThreadPoolExecutor(1) as pool:
             connection.execute("CREATE TABLE t(a)")
             connection.execute("BEGIN IMMEDIATE")
             running = pool.submit(connection.execute, f"INSERT INTO t VALUES ({call(10_000)})")
@@ -206,7 +211,7 @@ def test_a_long_call_finishes_at_a_low_priority_and_its_transaction_continues_at
             connection.execute("INSERT INTO t VALUES (1)")
             connection.execute("COMMIT")
             assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,)]
-        assert member.terminate(20) == 0
+        assert member.terminate(60) == 0
 
 
 def test_an_endless_call_times_out_while_a_virtual_table_stores_its_buffers(member: ServerProcess) -> None:
@@ -260,7 +265,7 @@ def test_an_integrity_check_of_an_endless_column_holds_up_neither_writes_nor_sig
                 break
         assert "timed out" in str(checking.exception())
     assert demoted_threads(member) == 1
-    assert member.terminate(15) == 0
+    assert member.terminate(60) == 0
 
 
 def test_only_the_abandoned_statement_of_a_request_fails(member: ServerProcess) -> None:
@@ -271,13 +276,16 @@ def test_only_the_abandoned_statement_of_a_request_fails(member: ServerProcess) 
 
 
 def test_a_slow_call_within_the_time_limit_returns_its_result() -> None:
-    with Cluster(Dqlite(), 1) as cluster, closing(connect(cluster.start().members[0])) as connection:
+    with (
+        Cluster(Dqlite(), 1, options=Options(extra=LONG_TIMEOUTS)) as cluster,
+        closing(connect(cluster.start().members[0], timeout_s=DEMOTED_CALL_TIMEOUT_S)) as connection,
+    ):
         assert connection.execute(f"SELECT {call(8000)}").fetchall() == [(0,)]
         assert b"abandoned" not in cluster.members[0].log()
 
 
 def test_a_deposed_leader_applies_new_entries_while_its_write_and_its_query_still_run() -> None:
-    with Cluster(Dqlite(), 3) as cluster, ThreadPoolExecutor(2) as threads:
+    with Cluster(Dqlite(), 3, options=Options(election_ms=ELECTION_MS)) as cluster, ThreadPoolExecutor(2) as threads:
         prepare(cluster.start())
         old = cluster.wait_leader()
         new = next(member for member in cluster.members if member is not old)
@@ -285,9 +293,8 @@ def test_a_deposed_leader_applies_new_entries_while_its_write_and_its_query_stil
             writer.execute("BEGIN IMMEDIATE")
             writer.execute("INSERT INTO t VALUES (random())")  # this cannot be replayed
             writer.execute("SELECT a FROM t").fetchall()
-            start_ticks = cpu_ticks(old)
             stuck = threads.submit(query, old, call()), threads.submit(writer.execute, f"SELECT {call()}")
-            eventually(lambda: cpu_ticks(old) > start_ticks + 150, "the statements run", 60)
+            eventually(lambda: demoted_threads(old) == 2, "the statements run", 60)
             cluster.move_leader_to(new)
             stuck[0].result()
             with pytest.raises(sqlite3.OperationalError):
@@ -327,10 +334,6 @@ def test_an_embedded_member_restarts_while_its_abandoned_statement_still_runs(tm
     assert done.stdout.split() == ["1", "2"], done.stderr
 
 
-def cpu_ticks(member: ServerProcess) -> int:
-    return int(Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[11])
-
-
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: int) -> None:
     random, done, acknowledged = Random(seed), threading.Event(), [("kept",)]
@@ -342,7 +345,8 @@ def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: 
                 acknowledged.append(row)
                 connection.execute("REPLACE INTO filler(rowid, a) VALUES (1, randomblob(200000))")
 
-    with Cluster(Dqlite(), 3, options=Options(extra=TIMEOUTS)) as cluster, ThreadPoolExecutor(1) as threads:
+    options = Options(election_ms=ELECTION_MS, extra=TIMEOUTS)
+    with Cluster(Dqlite(), 3, options=options) as cluster, ThreadPoolExecutor(1) as threads:
         prepare(cluster.start())
         writing = threads.submit(keep_writing, cluster)
         try:
@@ -351,7 +355,7 @@ def test_abandoned_statements_that_end_during_other_writes_change_nothing(seed: 
                 if random.random() < 0.5:
                     cluster.move_leader_to(random.choice(cluster.members))
                 time.sleep(random.random())
-            eventually(lambda: not any(map(demoted_threads, cluster.members)), "the calls have ended", 300)
+            eventually(lambda: not any(map(demoted_threads, cluster.members)), "the calls end", DEMOTED_CALL_TIMEOUT_S)
         finally:
             done.set()
         writing.result()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import tracemalloc
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
@@ -24,6 +23,7 @@ from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from dqlite_py.user_sql import change_log
+from tests.kit import left_open
 from tests.kit.collecting_runner import CollectedResult, CollectingRunner
 from tests.kit.models import hostile_sql
 from tests.kit.simulation.replicated import create, execute, statement
@@ -234,8 +234,7 @@ def test_temporary_files_are_in_their_directory_and_fail_only_statements(
     directory, open_files, free = tmp_path / "temp", set[str](), [True]
 
     def require_room(_size_bytes: int) -> None:
-        with os.scandir("/proc/self/fd") as descriptors:
-            open_files.update(os.readlink(descriptor) for descriptor in descriptors)
+        open_files.update(path for _, path in left_open.open_files())
         if not free[0]:
             raise OSError(errno.ENOSPC, "reserved")
 

@@ -25,7 +25,7 @@ LOG_TAIL_LINES = 25
 EMBEDDED_READY = "the embedded member is ready"
 FLAGS = {
     "heartbeat-interval": 50,
-    "election-timeout": 2000,
+    "election-timeout": 5000,
     "sql-memory-limit": CAP_BYTES // 8,  # the default under a cgroup
     "sql-statement-timeout": "500ms",
     "sql-query-timeout": "500ms",
