@@ -41,7 +41,7 @@ class AgedCluster(Cluster):
             aging.mount_used_disk(member.address, self._data_mib, self._ledger)
         self._founders[0].command.append(f"--restore={self._backup}")
         for member in self._everyone:
-            member.start(wait=False)
+            member.start(wait=member is self._founders[0])  # a restore can outlast the others' attempts to join
         for member in self._everyone:
             member.wait_ready()
         self.wait_voters(START_TIMEOUT_S)

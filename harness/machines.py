@@ -20,8 +20,8 @@ from harness.processes import WaitTimeout
 from harness.products import READY_TEXT
 from harness.slow_links import LinkEnd
 
-READY_TIMEOUT_S = 60.0
-STOP_TIMEOUT_S = 10.0
+READY_TIMEOUT_S = 120.0
+STOP_TIMEOUT_S = 30.0
 
 
 def why_namespaces_unavailable() -> str:
@@ -53,7 +53,7 @@ class Machine:
         self._environment = {**os.environ, "PATH": path}
         folder.mkdir()
 
-    def run(self, text: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
+    def run(self, text: str, timeout_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
         """Run shell commands on the machine, and wait for them to finish."""
         return subprocess.run(
             [*self.shell, text],

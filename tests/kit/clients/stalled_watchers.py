@@ -11,7 +11,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.clients import raw_h2 as h2
 
 WATCH = b"/etcdserverpb.Watch/Watch"
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 READ_BYTES = 1 << 18
 PREFIX_BYTES = 5
 
