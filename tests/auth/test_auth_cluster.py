@@ -65,6 +65,12 @@ def outcome(work: Any, *arguments: Any) -> Any:
         return refused.code, refused.text
 
 
+def catch_up(clients: list[UserClient], token: str) -> None:
+    """Make each member apply all writes, because it authorizes watches and renewals from local state."""
+    for client in clients:
+        client.call(rpc.RangeRequest(key=b"a"), token)
+
+
 def unary_methods() -> list[tuple[str, Any]]:
     return [
         (method.name, GetMessageClass(method.input_type)())
@@ -194,6 +200,7 @@ def test_a_watch_is_cancelled_when_its_read_permission_is_revoked(
     clients: list[UserClient], root: str, alice: str
 ) -> None:
     clients[0].call(grant("as", b"n"), root)
+    catch_up(clients, root)
     streams = [client.watch(alice) for client in clients]
     try:
         for stream in streams:
@@ -217,6 +224,7 @@ def test_lease_calls_require_permission_on_the_attached_keys(clients: list[UserC
     for lease, key in ((71, b"al"), (72, b"zl")):
         clients[0].call(rpc.LeaseGrantRequest(ID=lease, TTL=1000), root)
         clients[0].call(rpc.PutRequest(key=key, lease=lease), root)
+    catch_up(clients, root)
     assert clients[1].renew(71, alice).TTL == 1000
     for client in clients:
         assert outcome(client.renew, 72, alice) == DENIED
@@ -282,12 +290,12 @@ def test_users_and_tokens_survive_failovers_and_restarts(cluster: Cluster, root:
         for member in others:
             with UserClient(member.address.client) as client:
                 put = rpc.PutRequest(key=b"a", value=b"%d" % round_)
-                eventually(partial(client.call, put, root), "a write by root", 30.0)
+                eventually(partial(client.call, put, root), "a write by root")
                 assert outcome(client.call, put) == EMPTY
         leader.start(wait=False)
         with UserClient(leader.address.client) as client:
             local = rpc.RangeRequest(key=b"a")
-            eventually(partial(client.call, local, root), "the member serves root again", 30.0)
+            eventually(partial(client.call, local, root), "the member serves root again")
             assert outcome(client.call, local) == EMPTY
 
 

@@ -160,11 +160,16 @@ def test_a_write_only_user_may_send_the_probe_and_no_other_query(site: ServerWit
 def test_a_write_only_user_connects_with_a_released_driver(site: ServerWithUsers, commit: str) -> None:
     source = released.source(commit)
     program = f"""if True:
-        import dqlite_py
+        import sys, threading, dqlite_py
         assert dqlite_py.__file__.startswith({str(source)!r})
         connection = dqlite_py.connect("dqlite://writer:sesame@{site.endpoint}/box")
         print(connection.execute("INSERT INTO sink VALUES(1)").rowcount)
-        connection.commit()"""
+        connection.commit()
+        connection.close()
+        # The destructors of grpcio wait for locks that its daemon threads may hold at exit.
+        if "grpc" in sys.modules:
+            for thread in set(threading.enumerate()) - {{threading.current_thread()}}:
+                thread.join()"""
     done = run([sys.executable, "-Pc", program], 60.0, env=os.environ | {"PYTHONPATH": str(source)})
     assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
 

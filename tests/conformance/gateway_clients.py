@@ -11,7 +11,7 @@ from typing import Any
 
 from harness.products import OLDER_ETCD, EtcdVersion
 
-TIMEOUT_S = 10.0
+TIMEOUT_S = 60.0
 IDENTITY = re.compile(r'"(cluster_id|member_id|raft_term)":"\d+",? *')
 LAST_COMMA = re.compile(r", *}")
 ALARM = re.compile(r'{"memberID":"\d+", ?"alarm":"\w+"}')

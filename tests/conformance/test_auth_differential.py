@@ -178,6 +178,13 @@ FIRST = (
 )
 
 
+def is_serializable(request: Any) -> bool:
+    """Return whether a member serves the request from its local state, which may be stale."""
+    if isinstance(request, rpc.TxnRequest):
+        return all(operation.request_range.serializable for operation in (*request.success, *request.failure))
+    return isinstance(request, rpc.RangeRequest) and request.serializable
+
+
 def is_comparable(request: Any, user: str) -> bool:
     """Return whether 3.5.1 and this server treat the request alike; see the module docstring."""
     leases = (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
@@ -207,7 +214,7 @@ def test_users_get_the_same_responses_from_both_servers(seed: int, pair: tuple[C
             if tokens.needed and random.random() < 0.03:
                 mine = etcds = "nonsense"
             answer = ours.outcome(request, mine)
-            if isinstance(request, rpc.RangeRequest) and request.serializable:
+            if is_serializable(request):
                 ours.outcome(rpc.RangeRequest(key=b"a"), mine)  # local state catches up
                 answer = ours.outcome(request, mine)
             expected = theirs.outcome(request, etcds)

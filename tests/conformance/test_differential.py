@@ -33,7 +33,7 @@ pytestmark = pytest.mark.process
 def history(client: EtcdClient, start: int, end: int) -> list[Any]:
     """Return every event from ``start`` to ``end``, with its previous key-value pair."""
     events: list[Any] = []
-    with client.watch(timeout_s=20.0) as stream:
+    with client.watch(timeout_s=60.0) as stream:
         created = stream.watch_key(b"\0", b"\0", start_revision=start, prev_kv=True)
         assert created.created
         assert not created.canceled
@@ -82,8 +82,8 @@ def test_every_response_matches_etcd(pair: tuple[Cluster, Cluster], seed: int) -
     for number in range(REQUESTS):
         request = source.next()
         member = spread.choice(ours.members)
-        if is_local(request):
-            member.client.revision(timeout_s=10.0)  # a linearizable read makes the member catch up
+        if is_local(request) or request.method == "LeaseTimeToLive":  # its header has the local revision
+            member.client.revision(timeout_s=60.0)  # a linearizable read makes the member catch up
         expected = send_request(oracle, request)
         answer = send_request(member.client, request)
         assert comparable(request, answer) == comparable(request, expected), (

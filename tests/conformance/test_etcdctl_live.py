@@ -79,12 +79,12 @@ def test_endpoint_health_reports_healthy(cluster: Cluster, endpoint: str) -> Non
 
 def test_a_lease_kept_alive_lives_and_then_expires(endpoint: str) -> None:
     lease = etcdctl_ok(endpoint, "lease", "grant", "3").split()[1]
-    etcdctl_ok(endpoint, "put", "x/1", "v", f"--lease={lease}")
     with FollowedCommand(endpoint, "lease", "keep-alive", lease) as renewals:
+        etcdctl_ok(endpoint, "put", "x/1", "v", f"--lease={lease}")
         for line in renewals.lines(3):
             assert line == f"lease {lease} keepalived with TTL(3)"
         assert "v" in etcdctl_ok(endpoint, "get", "x/1")
-    eventually(lambda: not etcdctl_ok(endpoint, "get", "x/1"), "the key expires", 10.0)
+    eventually(lambda: not etcdctl_ok(endpoint, "get", "x/1"), "the key expires")
     assert "already expired" in etcdctl_ok(endpoint, "lease", "timetolive", lease)
 
 

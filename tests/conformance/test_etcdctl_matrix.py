@@ -29,6 +29,8 @@ pytestmark = pytest.mark.process
 Output = tuple[int, str, str]
 # Served from the member's local state, which may be slightly stale.
 LOCAL = re.compile(r"endpoint|lease list|lease timetolive|--consistency=s")
+# These depend on local state too, in their headers or variables, but not all can be repeated.
+NEEDS_CURRENT_STATE = re.compile(r"^(watch|lease|member) |\$LEASE")
 MASKS = [
     (re.compile(r"memberID:\d+|\b[0-9a-f]{14,16}\b|\b\d{17,20}\b"), "ID"),
     (re.compile(r'("ttl":|"TTL" : )\d+'), r"\1_"),
@@ -59,6 +61,7 @@ class EtcdctlTarget:
 
     def end(self) -> None:
         """Revoke the leases that stopped commands left behind."""
+        self.cluster.wait_same_revision()
         for lease in self._client.leases():
             self._client.revoke(lease)
 
@@ -69,6 +72,8 @@ class EtcdctlTarget:
             member = self._client.status().header.member_id
             request = rpc.AlarmRequest(action=raised, memberID=member, alarm=rpc.NOSPACE)
             self._client.call(request)
+        if NEEDS_CURRENT_STATE.search(line.arguments):
+            self.cluster.wait_same_revision()
         self._update_variables(line)
         endpoint, arguments = self._endpoint(line), self._arguments(line, form)
         if line.until:
@@ -169,7 +174,7 @@ def test_a_command_prints_the_same_as_against_etcd(
             found, expected = both(line)
             if found != expected and LOCAL.search(line.arguments):
                 try:
-                    eventually(lambda line=line: alike(line), line.arguments, 2.0)
+                    eventually(lambda line=line: alike(line), line.arguments)
                 except WaitTimeout:
                     found, expected = both(line)
                 else:

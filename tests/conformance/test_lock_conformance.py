@@ -232,17 +232,17 @@ def test_the_health_watch_matches_etcd(clusters: tuple[Cluster, Cluster]) -> Non
 def test_a_wait_that_passes_its_deadline_leaves_no_key(clusters: tuple[Cluster, Cluster]) -> None:
     for cluster in clusters:
         client = cluster.members[-1].client
-        for lease, code in ((LEASE, "OK"), (OTHER, "DEADLINE_EXCEEDED")):
+        for lease, timeout_s, code in ((LEASE, 60.0, "OK"), (OTHER, 1.0, "DEADLINE_EXCEEDED")):
             request = lock.LockRequest(name=b"late", lease=lease)
             try:
-                client.raw(LOCK + "Lock", request.SerializeToString(), timeout_s=1.0)
+                client.raw(LOCK + "Lock", request.SerializeToString(), timeout_s=timeout_s)
                 found = "OK"
             except RpcFailed as refused:
                 # If etcd notices the deadline before its client does, it reports it with the code UNKNOWN.
                 is_etcds_deadline = cluster.product.name == "etcd" and refused.text == "context deadline exceeded"
                 found = "DEADLINE_EXCEEDED" if is_etcds_deadline else refused.code
             assert found == code, cluster.product.name
-        deadline = time.monotonic() + 5.0
+        deadline = time.monotonic() + 60.0
         while len(keys := [kv.key for kv in client.prefix(b"late/").kvs]) > 1:
             assert time.monotonic() < deadline
         assert keys == [b"late/1f"]

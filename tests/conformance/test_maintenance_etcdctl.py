@@ -94,6 +94,7 @@ def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(clusters: tu
     assert full.assert_same("alarm", "list") == 0
     assert full.assert_same("put", "small", "v") == 0
     assert full.assert_same("lease", "revoke", "123") == 1
+    ours.wait_same_revision()
     for member in ours.members:
         size = etcdctl_json(member.address.client, "endpoint", "status")[0]["Status"]["dbSize"]
         assert size < QUOTA_BYTES // 4, member.name

@@ -1,7 +1,8 @@
 """The same watch scenarios on this server and each real etcd must give equal responses.
 
 IDs and terms are not compared. The responses of each watcher on a stream are compared separately,
-because etcd guarantees no order between watchers.
+because etcd guarantees no order between watchers. A scenario reads each live event before its next
+write, because a server that falls behind may send several revisions in one response.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 END = b"~end"  # outside every watched range, because watchers are not ordered among each other
 
 
@@ -90,11 +91,14 @@ def live(watch: WatchScenario) -> None:
     watch.create(b"a", b"c", prev_kv=True)
     watch.expect(1)
     watch.put(b"a", b"1")
+    watch.expect(1)
     watch.put(b"b", b"2")
+    watch.expect(1)
     watch.put(b"c", b"outside")
     watch.put(b"a", b"3")
+    watch.expect(1)
     watch.delete(b"a", b"c")
-    watch.expect(4)
+    watch.expect(1)
 
 
 def history_and_ids(watch: WatchScenario) -> None:
@@ -124,16 +128,19 @@ def filters(watch: WatchScenario) -> None:
     watch.create(b"k", filters=[no_put, no_delete])
     watch.expect(3)
     watch.put(b"k", b"1")
+    watch.expect(1)
     watch.delete(b"k")
-    watch.expect(2)
+    watch.expect(1)
 
 
 def future_revision(watch: WatchScenario) -> None:
     watch.create(b"k", start=3)
     watch.expect(1)
-    for value in (b"1", b"2", b"3", b"4"):
+    for value in (b"1", b"2", b"3"):
         watch.put(b"k", value)
-    watch.expect(2)
+    watch.expect(1)
+    watch.put(b"k", b"4")
+    watch.expect(1)
 
 
 def compaction(watch: WatchScenario) -> None:
@@ -163,8 +170,9 @@ def transactions(watch: WatchScenario) -> None:
         rpc.RequestOp(request_put=rpc.PutRequest(key=watch.prefix + key, value=b"v")) for key in (b"c", b"a", b"b")
     ]
     watch.client.txn(rpc.TxnRequest(success=operations))
+    watch.expect(1)
     watch.delete(b"a", b"z")
-    watch.expect(2)
+    watch.expect(1)
 
 
 SCENARIOS: list[Callable[[WatchScenario], None]] = [

@@ -193,11 +193,12 @@ class _Run:
     def _send(self, step: Step, *, again: bool = False) -> tuple[Any, Any]:
         sides = self._pair.sides
         before = [self._revision(side) for side in sides] if step.do in BLOCKING_CALLS else []
+        sent_at = time.monotonic()
         pending = [side.begin(step) for side in sides]
         answers = [finish() for finish in pending]
         if not again:
             self._pair.stats.count(step, answers[1])
-            self._track_state(step, answers)
+            self._track_state(step, answers, sent_at)
         shown = []
         for side, answer in zip(sides, answers, strict=True):
             request = build_message(step.method.request, step.message, side.observed.resolve)
@@ -217,10 +218,10 @@ class _Run:
 
         There are fewer than two if the deadline passed before the key was put.
         """
-        wait_until(lambda: self._revision(side) >= before + 2, 2.0)
+        wait_until(lambda: self._revision(side) >= before + 2)
         return self._revision(side) - before
 
-    def _track_state(self, step: Step, answers: list[CallResult]) -> None:
+    def _track_state(self, step: Step, answers: list[CallResult], sent_at: float) -> None:
         if any(isinstance(answer, RpcFailed) for answer in answers):
             return
         if step.do == "AuthEnable":
@@ -232,7 +233,7 @@ class _Run:
         elif step.do == "LeaseGrant":
             ttl_s = step.message.get("TTL", 0)
             if ttl_s < SHORT_TTL_S and self._short_lease_at is None:
-                self._short_lease_at = time.monotonic()
+                self._short_lease_at = sent_at
 
     # --- watches -------------------------------------------------------------------------------
     def _streams(self) -> int:

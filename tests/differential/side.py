@@ -126,10 +126,21 @@ class Side:
             return lambda: _only(list(call))
         if step.do == "RangeStream":
             return self._send_range(channel, data, metadata)
-        timeout_s = BLOCKING_TIMEOUT_S if step.do in BLOCKING_CALLS else TIMEOUT_S
+        timeout_s = BLOCKING_TIMEOUT_S if self._may_block(step) else TIMEOUT_S
         path = step.method.path
         future = channel.unary_unary(path).future(data, timeout=timeout_s, metadata=metadata)
         return lambda: bytes(future.result())
+
+    def _may_block(self, step: Step) -> bool:
+        """Return whether the step requests a lock or a leadership that may have a holder."""
+        if step.do not in BLOCKING_CALLS:
+            return False
+        name = build_message(step.method.request, step.message, self.observed.resolve).name
+        holders = rpc.RangeRequest(key=name + b"/", range_end=name + b"0", count_only=True)
+        try:
+            return bool(self.call("Range", holders, self.leader).count)
+        except RpcFailed:  # for example, because authentication is enabled
+            return True
 
     def _send_range(self, channel: grpc.Channel, data: bytes, metadata: list[tuple[str, str]]) -> Callable[[], bytes]:
         """Request a streamed range if the server supports it, and concatenate the chunks."""
