@@ -51,7 +51,7 @@ def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, message: by
         assert slow.outcome == "served on"
         slow.send(h2.window_update(0, 2**30) + h2.settings((h2.INITIAL_WINDOW_SIZE, 2**30)))
         eventually(lambda: slow.listen(0.1) or slow.trailers == REQUEST_COUNT, "all is answered in the end")
-        assert scrape(server).value("dqlite_client_unsent_bytes") == 0
+        eventually(lambda: scrape(server).value("dqlite_client_unsent_bytes") == 0, "nothing is left to send")
         assert b"Traceback" not in server.log()
 
 

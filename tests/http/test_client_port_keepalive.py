@@ -12,6 +12,7 @@ import uvloop
 
 from dqlite_py.api.listeners import HttpServer
 from dqlite_py.http.client_port import ListenerConfig
+from harness.processes import eventually
 from tests.http.minimal_port import failed, no_page, port
 
 KEEPALIVE_TIMER = "02"  # in the column of timers in proc(5)
@@ -21,7 +22,8 @@ async def timer_of(number: int) -> str:
     """Connect, and return the kernel timer that runs for the server's end of the connection."""
     _, writer = await asyncio.open_connection("127.0.0.1", number)
     client = writer.get_extra_info("sockname")[1]
-    timer = timer_between(number, client)
+    # The table may skip or repeat rows while other processes open and close connections.
+    timer = eventually(lambda: timer_between(number, client), "the kernel lists the connection")
     writer.transport.abort()
     return timer
 
@@ -29,8 +31,8 @@ async def timer_of(number: int) -> str:
 def timer_between(number: int, client: int) -> str:
     ours, theirs = f":{number:04X}", f":{client:04X}"
     rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
-    (found,) = (row for row in rows if row[1].endswith(ours) and row[2].endswith(theirs))
-    return found[5].partition(":")[0]
+    found = next((row[5] for row in rows if row[1].endswith(ours) and row[2].endswith(theirs)), "")
+    return found.partition(":")[0]
 
 
 async def client_port() -> None:

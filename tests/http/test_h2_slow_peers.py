@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -25,6 +24,7 @@ from tests.http.call_recorder import CallRecorder
 from tests.http.h2_harness import H2Harness
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.fakes.transport import FakeTransport, settle
+from tests.kit.simulation.loop import run_virtual
 
 TLS_HIGH_BYTES = 512 * 1024  # asyncio's default write buffer limit with TLS
 TIMES = H2Timeouts()
@@ -113,7 +113,7 @@ def test_reading_resumes_with_tls_after_a_peer_reads_late(size_bytes: int) -> No
         await settle()
         assert pongs(transport) == 1
 
-    asyncio.run(scene())
+    run_virtual(scene)
 
 
 def test_a_peer_that_reads_slowly_is_kept_and_one_that_stops_is_not() -> None:
@@ -132,7 +132,7 @@ def test_a_peer_that_reads_slowly_is_kept_and_one_that_stops_is_not() -> None:
         assert site.ended == ["slow_reader"]
         await settle()
 
-    asyncio.run(scene())
+    run_virtual(scene)
 
 
 def test_handlers_are_cancelled_when_a_client_half_closes_without_reading() -> None:
@@ -153,7 +153,7 @@ def test_handlers_are_cancelled_when_a_client_half_closes_without_reading() -> N
         await settle()
         assert len(site.connections) == 0
 
-    asyncio.run(scene())
+    run_virtual(scene)
 
 
 def test_a_peer_that_sends_without_a_pause_is_kept_and_one_that_stops_in_a_frame_is_not() -> None:
@@ -172,7 +172,7 @@ def test_a_peer_that_sends_without_a_pause_is_kept_and_one_that_stops_in_a_frame
         assert site.ended == ["slow_writer"]
         await settle()
 
-    asyncio.run(scene())
+    run_virtual(scene)
 
 
 class MovedLoop:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -89,7 +89,8 @@ def assert_served(load: Load, report: dict[str, Any], tolerated_errors: set[str]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(Dqlite(), options=PATIENT, directory=tmp_path_factory.mktemp("load")) as shared:
+    options = replace(PATIENT, election_ms=10_000)  # other tests compete for the CPU and the disk
+    with Cluster(Dqlite(), options=options, directory=tmp_path_factory.mktemp("load")) as shared:
         yield shared.start()
 
 

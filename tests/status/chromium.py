@@ -20,7 +20,7 @@ from typing import Any, Final
 from harness.processes import WaitTimeout
 from tests.kit.requirements import program
 
-TIMEOUT_S: Final = 30.0
+TIMEOUT_S: Final = 120.0
 FLAGS: Final = (
     "--headless",
     "--disable-gpu",

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
+import select
 import subprocess
 import sys
 import uuid
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -164,8 +166,10 @@ def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
         while b"Last snapshot" not in shown:
             shown += os.read(ours, 1 << 16)
         os.write(ours, b"q")
+        with suppress(OSError):  # Linux reports the end of a terminal's output as EIO
+            while select.select([ours], [], [], 60)[0] and (more := os.read(ours, 1 << 16)):
+                shown += more
         assert top.wait(30) == 0
-    shown += os.read(ours, 1 << 16)
     os.close(ours)
     assert MARKUP.encode() in shown
     assert shown.endswith(b"\x1b[?25h\x1b[?1049l")  # the screen is restored

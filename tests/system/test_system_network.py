@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import socket
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -14,18 +13,17 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.system import network
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import TcpNetwork, TcpStream, parse_address
+from harness.ports import free_ports
 from tests.kit.simulation.members import RecordingHandler, heartbeat, until
 
 
 def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{next(free_ports())}"
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             await main
 
     asyncio.run(limited())

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,11 @@ from harness.pki import Authority, KeyPair
 from harness.ports import free_ports
 from harness.tls_servers import echo_line, echo_server, subject
 
-PORTS = free_ports()  # bootstrap fails if its ports are in use
-CLIENT_URL = f"https://127.0.0.1:{next(PORTS)}"
-PEER_URL = f"https://127.0.0.1:{next(PORTS)}"
+
+@cache
+def url_for(_purpose: str) -> str:
+    """Choose a port on first use. One that was free at import may belong to a shared server by now."""
+    return f"https://127.0.0.1:{next(free_ports())}"
 
 
 @pytest.fixture
@@ -43,7 +46,7 @@ def ca(tmp_path: Path) -> Authority:
 
 def config(data_dir: str, **flags: object) -> ServerConfig:
     given = {name.replace("_", "-"): value for name, value in flags.items()}
-    own = {"data-dir": data_dir, "listen-peer-urls": PEER_URL.replace("https", "http")}
+    own = {"data-dir": data_dir, "listen-peer-urls": url_for("peers").replace("https", "http")}
     return load({**own, **given}, {}, {})
 
 
@@ -63,7 +66,7 @@ def test_no_tls_settings_create_no_contexts(datadir: DataDir) -> None:
 
 
 def test_clients_are_offered_both_http_versions(datadir: DataDir, ca: Authority) -> None:
-    security = secured(datadir, **given_pair(ca), listen_client_urls=CLIENT_URL)
+    security = secured(datadir, **given_pair(ca), listen_client_urls=url_for("clients"))
     assert security.client_context is not None
     trusting = TlsFiles(ca_bundle=str(ca.path))
 
@@ -85,7 +88,7 @@ def test_clients_are_verified_and_versions_bounded_as_the_settings_say(datadir: 
         client_crl_file=str(ca.revoke(revoked)),
         tls_max_version="TLS1.2",
         cipher_suites="TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
-        listen_client_urls=CLIENT_URL,
+        listen_client_urls=url_for("clients"),
     )
 
     def showing(pair: KeyPair | None) -> ssl.SSLContext:
@@ -106,7 +109,11 @@ def test_clients_are_verified_and_versions_bounded_as_the_settings_say(datadir: 
 
 def test_own_certificates_serve_clients_and_peers(datadir: DataDir) -> None:
     security = secured(
-        datadir, auto_tls=True, peer_auto_tls=True, listen_client_urls=CLIENT_URL, listen_peer_urls=PEER_URL
+        datadir,
+        auto_tls=True,
+        peer_auto_tls=True,
+        listen_client_urls=url_for("clients"),
+        listen_peer_urls=url_for("peers"),
     )
     assert security.client_context is not None
     assert security.peer_tls is not None
@@ -135,7 +142,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
         peer_trusted_ca_file=str(ca.path),
         peer_client_cert_file=str(shown.certificate),
         peer_client_key_file=str(shown.key),
-        listen_peer_urls=PEER_URL,
+        listen_peer_urls=url_for("peers"),
     )
     assert security.peer_tls is not None
     names: list[str] = []
@@ -158,7 +165,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
 
 def test_failed_handshakes_are_logged_with_their_port(datadir: DataDir, ca: Authority) -> None:
     reported_ports: list[str] = []
-    settings = config(datadir.path, **given_pair(ca), listen_client_urls=CLIENT_URL)
+    settings = config(datadir.path, **given_pair(ca), listen_client_urls=url_for("clients"))
     security = load_server_tls(settings, datadir, OsDisk(), reported_ports.append)
 
     async def main() -> None:
@@ -180,7 +187,7 @@ def test_settings_without_effect_are_logged(datadir: DataDir, ca: Authority, cap
 
 
 def test_a_missing_file_refuses_to_start_and_releases_the_directory(tmp_path: Path, ca: Authority) -> None:
-    flags = {**given_pair(ca), "listen_client_urls": CLIENT_URL}
+    flags = {**given_pair(ca), "listen_client_urls": url_for("clients")}
     ca.path.with_name("server.key").unlink()
     settings = config(str(tmp_path / "data"), **flags)
     for _ in range(2):
@@ -191,19 +198,20 @@ def test_a_missing_file_refuses_to_start_and_releases_the_directory(tmp_path: Pa
 def test_the_printed_token_pins_the_authority(tmp_path: Path, ca: Authority, capsys) -> None:
     data = str(tmp_path / "data")
     flags = {**given_pair(ca), "trusted_ca_file": str(ca.path)}
-    settings = config(data, **flags, listen_client_urls=CLIENT_URL, token="open-sesame")
+    settings = config(data, **flags, listen_client_urls=url_for("clients"), token="open-sesame")
     asyncio.run(open_or_join_cluster(settings, OsDisk())).datadir.close()
     assert command_line(["token", "--data-dir", data]) == 0
     printed = capsys.readouterr().out.strip()
     assert printed == ClusterToken.parse("open-sesame").with_ca_pin(ca.path.read_bytes())
     # Without TLS there is nothing to pin any more.
-    asyncio.run(open_or_join_cluster(config(data), OsDisk())).datadir.close()
+    plain = config(data, listen_client_urls=url_for("clients").replace("https", "http"))
+    asyncio.run(open_or_join_cluster(plain, OsDisk())).datadir.close()
     assert command_line(["token", "--data-dir", data]) == 0
     assert capsys.readouterr().out.strip() == "open-sesame"
 
 
 def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Authority) -> None:
-    flags = {**given_pair(ca), "trusted_ca_file": str(ca.path), "listen_client_urls": CLIENT_URL}
+    flags = {**given_pair(ca), "trusted_ca_file": str(ca.path), "listen_client_urls": url_for("clients")}
     token = ClusterToken.parse("open-sesame")
     other = config(str(tmp_path / "a"), **flags, token=token.with_ca_pin(b"other"))
     with pytest.raises(StartRefused, match="CA hash"):
@@ -216,7 +224,7 @@ def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Autho
 
 def test_the_authority_follows_its_file(datadir: DataDir, ca: Authority, tmp_path: Path) -> None:
     flags = given_pair(ca)
-    security = secured(datadir, **flags, trusted_ca_file=str(ca.path), listen_client_urls=CLIENT_URL)
+    security = secured(datadir, **flags, trusted_ca_file=str(ca.path), listen_client_urls=url_for("clients"))
     assert security.client_ca is not None
     both = ca.path.read_bytes() + Authority(tmp_path / "other", "other").path.read_bytes()
     ca.path.write_bytes(both)

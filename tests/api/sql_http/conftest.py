@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from harness.processes import Cluster
+from harness.products import Options
 from tests.api.sql_http.http_client import send_request
 
 _numbers = count()
@@ -15,8 +16,8 @@ _numbers = count()
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[Cluster]:
-    """A cluster of three voters."""
-    with Cluster(size=3) as started:
+    """A cluster of three voters, whose leader stays in office if it stalls for a few seconds."""
+    with Cluster(size=3, options=Options(election_ms=5000)) as started:
         started.start().wait_voters()
         yield started
 

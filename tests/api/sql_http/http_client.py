@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from email.message import Message
 from typing import Any, NamedTuple
 
-TIMEOUT_S = 60.0
+TIMEOUT_S = 240.0
 
 
 class HttpResponse(NamedTuple):

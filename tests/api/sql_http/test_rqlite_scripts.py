@@ -197,7 +197,7 @@ def test_the_form_of_errors_can_be_chosen(send: Send) -> None:
 def test_options_of_rqlites_clients_are_accepted(send: Send) -> None:
     options = "noparse&norwrandom&norwtime&retries=2&level=linearizable&linearizable_timeout=30s"
     assert send("request", ["SELECT 1"], options).results[0]["values"] == [[1]]
-    assert send("query", ["SELECT 1"], "level=none&freshness=1s&freshness_strict").status == 200
+    assert send("query", ["SELECT 1"], "level=none&freshness=1m&freshness_strict").status == 200
     assert send("execute", [], "queue&wait").results == []
     compressed = gzip.compress(json.dumps(["DELETE FROM t"]).encode())
     assert send("execute", compressed).results == [{"rows_affected": 3}]

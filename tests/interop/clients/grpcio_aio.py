@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -92,8 +93,10 @@ class Client:
 
     async def deadline(self) -> Seen:
         watching = self.watch(0.3)
-        await watching.write(watch(b"deadline"))
-        await watching.read()
+        # The deadline may pass before the watcher is created. The status is reported in either case.
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            await watching.write(watch(b"deadline"))
+            await watching.read()
         end = (await watching.code()).name
         return {"end": end, "after": await self._still_here()}
 

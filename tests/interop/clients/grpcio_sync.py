@@ -71,7 +71,7 @@ class Client:
 
     def deadline(self) -> Seen:
         with self._client.watch(0.3) as stream:
-            stream.watch_key(b"deadline")
+            stream.send(watch(b"deadline"))
             return {"end": end_of(stream), "after": self._still_here()}
 
     def large(self) -> Seen:
