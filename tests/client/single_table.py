@@ -11,6 +11,8 @@ DriverAndFake = tuple[Driver, FakeSql]
 
 
 def connect_with_table(own: DriverAndFake, **settings: Any) -> Any:
+    if "timeout_s" in settings:
+        own[0].connect().close()  # creating the database may take longer than that timeout
     connection = own[0].connect(**settings)
     connection.executescript("CREATE TABLE t (a INTEGER PRIMARY KEY)")
     return connection

@@ -69,11 +69,12 @@ def test_a_write_waits_for_its_busy_timeout_in_total(
 def test_a_lock_does_not_hide_that_an_earlier_attempt_was_committed(
     own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connection, fake = connect_with_table(own, autocommit=True, timeout=0, timeout_s=0.5), own[1]
+    connection, fake = connect_with_table(own, autocommit=True, timeout=0, timeout_s=60), own[1]
     with monkeypatch.context() as patch:
         lock_database(patch, range(1, 3))
         fake.fail_next("Execute", done=True)
         assert connection.execute("INSERT INTO t DEFAULT VALUES").lastrowid == 1
+    connection = own[0].connect(autocommit=True, timeout=0, timeout_s=0.5)
     lock_database(monkeypatch, range(1, 1000))
     fake.fail_next("Execute", done=True)
     with pytest.raises(client.OutcomeUnknown):

@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from sqlalchemy import create_engine, exc
 from dqlite_py import client
 from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.client import sockets
+from dqlite_py.client.grpc_transport import AsyncGrpcTransport, GrpcTransport
 from dqlite_py.session import failover
 from dqlite_py.session.server_errors import describe_failure
 from dqlite_py.session.transport import CallFailed
@@ -52,7 +54,22 @@ def _warn_early(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixtur
     caplog.set_level(logging.WARNING, failover.log.name)
 
 
+@pytest.fixture
+def backoff_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Count only the pauses between attempts toward the timeout, so that a stall cannot use it up."""
+    pauses_s: list[float] = []
+    for transport in (GrpcTransport, AsyncGrpcTransport):
+
+        async def sleep(self: GrpcTransport, seconds: float, real_sleep: Any = transport.sleep) -> None:
+            pauses_s.append(seconds)
+            await real_sleep(self, seconds)
+
+        monkeypatch.setattr(transport, "sleep", sleep)
+    monkeypatch.setattr(failover, "time", SimpleNamespace(monotonic=lambda: sum(pauses_s)))
+
+
 @both_interfaces
+@pytest.mark.usefixtures("backoff_clock")
 def test_dead_servers_are_named_in_one_early_warning_and_in_the_error(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -118,6 +135,7 @@ def test_a_program_may_start_before_its_server(
 
 def test_connect_timeout_does_not_apply_to_an_open_connection(caplog: pytest.LogCaptureFixture) -> None:
     with FakeSql() as fake:
+        connect_blocking(fake.url())  # creating the database may take longer than the timeout below
         connection = client.connect(fake.url(), connect_timeout_s=0, timeout_s=0.5)
     started_s = time.monotonic()
     with closing(connection), pytest.raises(client.OperationalError):
@@ -126,6 +144,7 @@ def test_connect_timeout_does_not_apply_to_an_open_connection(caplog: pytest.Log
     assert caplog.records == []
 
 
+@pytest.mark.usefixtures("backoff_clock")
 def test_dead_servers_do_not_hide_a_lost_quorum() -> None:
     (dead,) = dead_addresses(1)
     with FakeSql() as fake:

@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -139,7 +139,8 @@ def relay(listener: socket.socket, address: str) -> None:
     """Relay one connection to ``address`` until either side closes it."""
     host, _, port = address.rpartition(":")
     near, _ = listener.accept()
-    with near, socket.create_connection((host, int(port))) as far:
+    # A side that closes with unread frames resets the connection.
+    with near, socket.create_connection((host, int(port))) as far, suppress(ConnectionError):
         while True:
             for one in select.select([near, far], [], [])[0]:
                 data = one.recv(1 << 16)

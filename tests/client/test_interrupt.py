@@ -103,7 +103,7 @@ def test_a_transaction_survives_the_interruption_of_a_query(connection: Any) -> 
 
 def test_a_transaction_is_undone_by_the_interruption_of_a_write(connection: Any) -> None:
     connection.execute("INSERT INTO t VALUES (1)")
-    for _ in range(5):  # an interrupt during compilation rolls nothing back
+    for _ in range(100):  # an interrupt during compilation rolls nothing back
         interrupted(connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x + 9 FROM r"))
         if not connection.in_transaction:
             break

@@ -277,6 +277,7 @@ def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer
     connection.execute("INSERT INTO t VALUES (1)")
     # Waits for the first connection.
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (2)")
+    fake.transaction_max_s = 60  # the replay must not time out too
     connection.commit()
     assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,), (2,)]
 

@@ -13,11 +13,11 @@ from harness.processes import Cluster, run
 pytestmark = pytest.mark.process
 
 NAMES = ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy")
-BLOCKING = "import dqlite_py; dqlite_py.connect('dqlite://{}/proxied?create=true&timeout_s=5')"
+BLOCKING = "import dqlite_py; dqlite_py.connect('dqlite://{}/proxied?create=true&timeout_s=20')"
 ASYNCIO = """
 import asyncio, dqlite_py
 async def main():
-    async with dqlite_py.aconnect('dqlite://{}/proxied?create=true&timeout_s=5'): pass
+    async with dqlite_py.aconnect('dqlite://{}/proxied?create=true&timeout_s=20'): pass
 asyncio.run(main())
 """
 

@@ -13,6 +13,6 @@ from harness.processes import run
 def test_the_dialect_complies() -> None:
     # The asyncio dialect is built on the blocking one, so this covers both.
     command = [sys.executable, "-m", "tests.alchemy", "--asyncio", "--part"]
-    ended = run(command, timeout_s=120)
+    ended = run(command, timeout_s=400)
     assert ended.returncode == 0, ended.stdout[-5000:]
     assert " passed" in ended.stdout

@@ -12,6 +12,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.client import grpc_transport
+from dqlite_py.client.sockets import BlockingSocket
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import admin, session, session_state
 from dqlite_py.session.failover import Idempotency
@@ -54,17 +55,26 @@ def stalled(server):
 def timing_out(server):
     """Stall the server, and expect the TimeoutError of a signal handler from the block."""
 
-    def handler(*_):
-        raise TimeoutError("the application's")
+    finished = threading.Event()
+
+    def handler(_number, frame):
+        # An earlier exception could arrive before the driver has sent its request.
+        if frame.f_code is BlockingSocket.read.__code__ and not finished.is_set():
+            finished.set()
+            raise TimeoutError("the application's")
+
+    def send_signals(thread_id):
+        while not finished.wait(0.2):
+            signal.pthread_kill(thread_id, signal.SIGUSR1)
 
     previous = signal.signal(signal.SIGUSR1, handler)
-    timer = threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    timer = threading.Thread(target=send_signals, args=[threading.get_ident()])
     try:
         with stalled(server), pytest.raises(TimeoutError, match="the application's"):
             timer.start()
             yield
     finally:
-        timer.cancel()
+        finished.set()
         timer.join()
         signal.signal(signal.SIGUSR1, previous)
 
