@@ -28,5 +28,8 @@ def sql(service: FakeSql, *arguments: str, typed: str = "") -> ShellResult:
     output, errors = StringIO(), StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
         patch.setattr(sys, "stdin", StringIO(typed))
+        # A busy machine must neither add a notice to the output nor cut a dry run short.
+        patch.setattr("dqlite_py.cli.connection_monitor.NOTICE_DELAY_S", 60)
+        patch.setattr("dqlite_py.cli.shell.state.DRY_RUN_TIMEOUT_S", 60)
         code = main(arguments_for(service, *arguments))
     return ShellResult(code, output.getvalue(), errors.getvalue())

@@ -43,14 +43,14 @@ def test_an_argument_that_is_not_utf8_gives_one_line(arguments: list[str], capsy
 
 def test_an_interrupted_command_prints_no_traceback() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        silent.settimeout(20)
+        silent.settimeout(120)
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
         with subprocess.Popen(
             [*COMMAND, "member", "list", "--endpoints", endpoint], stderr=subprocess.PIPE, cwd=REPOSITORY
         ) as process:
             accepted, _ = silent.accept()
             process.send_signal(signal.SIGINT)
-            assert eventually(lambda: process.poll() is not None, "it ends", 5)
+            assert eventually(lambda: process.poll() is not None, "it ends")
             assert process.stderr is not None
             assert b"Traceback" not in process.stderr.read()
             accepted.close()

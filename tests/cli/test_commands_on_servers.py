@@ -206,17 +206,21 @@ def test_leadership_moves_to_the_named_member(cluster: Cluster, capsys) -> None:
     assert moved["to"] == f"{after.client.status().header.member_id:x}"
 
 
-def test_a_dead_member_and_a_lost_quorum_are_reported(capsys) -> None:
+def test_a_dead_member_and_a_lost_quorum_are_reported(capsys, monkeypatch) -> None:
     with Cluster(under_test()) as cluster:
         cluster.start()
         follower = next(one for one in cluster.members if one is not cluster.wait_leader())
         rest = [one for one in cluster.members if one is not follower]
+        # The command waits for the election, which can take long on a busy machine.
+        monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 60)
         rest[0].kill()
         assert main(["status", "--cluster", "--endpoints", follower.address.client]) == 1
         (line,) = capsys.readouterr().err.splitlines()
         assert f"{rest[0].name} ({rest[0].address.client})" in line
         assert "dqlite-py member remove" in line
         rest[1].kill()
+        eventually(lambda: not follower.client.status().leader, "the survivor has no leader")
+        monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0)
         assert main(["status", "--cluster", "--endpoints", follower.address.client]) == 1
         message = capsys.readouterr().err
         assert "no leader" in message

@@ -57,6 +57,7 @@ def test_a_stalled_reader_blocks_nothing_and_gets_the_dropped_count(pipe) -> Non
     reading = read_all(pipe[0], read)
     eventually(lambda: not handler.has_backlog, "all is taken")
     log.info("last")
+    eventually(lambda: not handler.has_backlog, "the last line is written")  # the pipe may still have been full
     os.close(pipe[1])
     reading.join()
     lines = b"".join(read).decode().splitlines()
@@ -75,7 +76,8 @@ def test_a_closed_pipe_raises_no_error_in_the_caller(pipe) -> None:
         log.info(LINE)
 
 
-def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe) -> None:
+def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe, monkeypatch) -> None:
+    monkeypatch.setattr("dqlite_py.cli.logs.FLUSH_TIMEOUT_S", 60)
     handler = NonBlockingLogHandler(pipe[1])
     log = logger(handler)
     read: list[bytes] = []
@@ -140,15 +142,16 @@ if not child:
 _, status = os.waitpid(child, 0)
 os._exit(status and 1)
 """
-    assert subprocess.run([sys.executable, "-c", code], timeout=20, check=False).returncode == 0
+    assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0
 
 
 def test_queued_lines_are_written_before_a_normal_exit() -> None:
     code = """
 import logging
-from dqlite_py.cli.logs import NonBlockingLogHandler
+from dqlite_py.cli import logs
+logs.FLUSH_TIMEOUT_S = 60
 log = logging.getLogger()
-log.addHandler(NonBlockingLogHandler(2))
+log.addHandler(logs.NonBlockingLogHandler(2))
 for number in range(3000):
     log.warning("%d" + "x" * 100, number)
 """

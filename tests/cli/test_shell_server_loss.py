@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from select import select
 
 import pytest
 
@@ -18,6 +19,13 @@ LONG = """
     WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 12000000)
     SELECT count(*) FROM n;
 """
+# The command, with enough time for a server to restart on a busy machine.
+PATIENT_COMMAND = """
+from dqlite_py.cli import connection_monitor
+from dqlite_py.cli.main import main
+connection_monitor.RESTART_GRACE_S = 120
+raise SystemExit(main())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -27,9 +35,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 
 
 @contextmanager
-def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
+def shell(server: ServerProcess, program: tuple[str, str] = ("-m", "dqlite_py")) -> Iterator[subprocess.Popen[str]]:
     """A shell that reads from a pipe and has already received one response."""
-    command = [sys.executable, "-m", "dqlite_py", "sql", "shop", "--create", "-m", "csv"]
+    command = [sys.executable, *program, "sql", "shop", "--create", "-m", "csv"]
     pipe = subprocess.PIPE
     with subprocess.Popen(
         [*command, "--endpoints", server.address.client], stdin=pipe, stdout=pipe, stderr=pipe, text=True
@@ -40,6 +48,9 @@ def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
             process.stdin.write("CREATE TABLE IF NOT EXISTS item (name);\nSELECT 1 AS one;\n")
             process.stdin.flush()
             assert [process.stdout.readline() for _ in range(2)] == ["one\n", "1\n"]
+            assert process.stderr is not None
+            if select([process.stderr], [], [], 0)[0]:  # creating the database took more than a second
+                assert "still trying" in process.stderr.readline()
             yield process
         finally:
             process.kill()
@@ -85,7 +96,7 @@ def test_a_write_in_flight_is_reported_as_unknown(server: ServerProcess) -> None
 
 
 def test_the_shell_continues_when_the_server_returns(server: ServerProcess) -> None:
-    with shell(server) as process:
+    with shell(server, ("-c", PATIENT_COMMAND)) as process:
         assert process.stdin is not None
         assert process.stderr is not None
         server.terminate()

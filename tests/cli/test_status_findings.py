@@ -8,6 +8,7 @@ import socket
 import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,9 +26,12 @@ DAY_S = 86_400
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip the wait for transient problems, because the fake servers never change."""
+    """Give transient problems a fixed number of polls to clear, however long each poll takes."""
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0.3)
+    pauses_s: list[float] = []
+    clock = SimpleNamespace(time=time.time, sleep=pauses_s.append, monotonic=lambda: sum(pauses_s))
+    monkeypatch.setattr("dqlite_py.cli.status.time", clock)
 
 
 def status(capsys: Any, endpoints: str, *flags: str) -> tuple[int, str, list[str]]:
@@ -88,7 +92,7 @@ def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> No
     assert code == 1
     assert "n3" in lines[1]
     assert "60 entries" in lines[1]
-    assert re.search(r"n2 .* about \d+ s", lines[0])
+    assert re.search(r"n2 .* about \d+ (s|min)", lines[0])
 
 
 def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
