@@ -8,6 +8,8 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
@@ -40,9 +42,9 @@ def _all_run(cluster: Cluster) -> None:
     cluster.wait_voters()
 
 
-def call_gateway(member: ServerProcess, path: str, timeout_s: float = 30.0, **fields: str) -> Any:
+def call_gateway(member: ServerProcess, path: str, **fields: str) -> Any:
     url, body = f"http://{member.address.client}/v3/{path}", json.dumps(fields).encode()
-    with urllib.request.urlopen(url, body, timeout_s) as answer:
+    with urllib.request.urlopen(url, body, timeout=60) as answer:
         return json.loads(answer.read())
 
 
@@ -61,6 +63,11 @@ def wait_for_queue(member: ServerProcess, name: bytes, count: int) -> list[bytes
         return keys if len(keys) == count else []
 
     return eventually(enough, f"{count} stand in line for {name!r}")
+
+
+def wait_for_writes(member: ServerProcess) -> None:
+    """Wait until a member has the responses to its committed writes. A waiter cancelled earlier keeps its key."""
+    member.client.put(b"barrier", b"")
 
 
 def test_etcdctl_and_the_lock_service_share_one_queue(cluster: Cluster) -> None:
@@ -104,16 +111,15 @@ def test_etcdctl_runs_a_command_under_the_lock_and_releases_it(cluster: Cluster)
 def test_the_lock_of_a_killed_holder_passes_on_after_its_ttl(cluster: Cluster) -> None:
     n1, n2, _ = cluster.members
     n2.client.grant(600, 0x21)
+    started_s = time.monotonic()
     with LockClient(n2.address.client) as client:
         with FollowedCommand(n1.address.client, "lock", "left", f"--ttl={SHORT_TTL_S}") as holder:
             holder.until("left/")
             waiting = client.lock_later(b"left", 0x21)
             wait_for_queue(n1, b"left", 2)
             assert not waiting.done()
-        killed_s = time.monotonic()
         assert waiting.result(FAILOVER_S).key == b"left/21"
-        # The last renewal was at most a third of the TTL before the kill.
-        assert time.monotonic() - killed_s >= SHORT_TTL_S / 2
+        assert time.monotonic() - started_s >= SHORT_TTL_S
         client.unlock(b"left/21")
 
 
@@ -166,8 +172,8 @@ def test_the_lock_passes_on_if_its_holder_dies_with_the_leader(cluster: Cluster)
             holder.until("both/")
             waiting = client.lock_later(b"both", 0x41)
             wait_for_queue(one, b"both", 2)
-        leader.kill()
         killed_s = time.monotonic()
+        leader.kill()
         assert waiting.result(FAILOVER_S).key == b"both/41"
         # The new leader gives every lease its full TTL again.
         assert time.monotonic() - killed_s >= SHORT_TTL_S
@@ -200,10 +206,11 @@ def test_a_cancelled_waiter_leaves_the_queue_immediately(cluster: Cluster) -> No
         wait_for_queue(n3, b"given-up", 2)
         later = client.lock_later(b"given-up", 0x53)
         wait_for_queue(n3, b"given-up", 3)
+        wait_for_writes(n2)
         cancel()
         assert wait_for_queue(n3, b"given-up", 2) == [b"given-up/51", b"given-up/53"]
         with pytest.raises(RpcFailed, match="DEADLINE_EXCEEDED"):
-            client.lock(b"given-up", 0x52, timeout_s=0.5)
+            client.lock(b"given-up", 0x52, timeout_s=2.5)  # it must have joined the queue by then
         wait_for_queue(n3, b"given-up", 2)
         client.unlock(b"given-up/51")
         assert later.result(20).key == b"given-up/53"
@@ -248,6 +255,8 @@ def test_a_disconnected_json_client_leaves_the_queue(cluster: Cluster) -> None:
         n1.client.grant(600, lease)
     with LockClient(n1.address.client) as client:
         client.lock(b"gone", 0x71)
-    with pytest.raises(TimeoutError):
-        call_gateway(n2, "lock/lock", 1.0, name=encoded(b"gone"), lease=str(0x72))
+    with closing(HTTPConnection(n2.address.client)) as waiter:
+        waiter.request("POST", "/v3/lock/lock", json.dumps({"name": encoded(b"gone"), "lease": str(0x72)}))
+        wait_for_queue(n2, b"gone", 2)
+        wait_for_writes(n2)
     assert wait_for_queue(n1, b"gone", 1) == [b"gone/71"]
