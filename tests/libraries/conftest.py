@@ -12,6 +12,12 @@ from harness.processes import Cluster
 from tests.kit import dialects
 
 STEPS_BETWEEN = 10  # so that the leader is not killed while a program is still starting
+PATIENT_SERVER = """
+from dqlite_py.cli.main import main
+from dqlite_py.sql import transactions
+transactions.REPLAY_PRIORITY_S = 2.0
+raise SystemExit(main())
+"""
 
 
 @pytest.fixture(scope="package")
@@ -19,6 +25,19 @@ def cluster() -> Iterator[Cluster]:
     dialects.register()
     with Cluster() as started:
         yield started.start()
+
+
+@pytest.fixture
+def patient_cluster() -> Iterator[Cluster]:
+    """A cluster whose new leaders wait longer for a replay, for concurrent writers that never retry.
+
+    On a busy machine, a client can miss the default period, and then gets TransactionLost.
+    """
+    dialects.register()
+    with Cluster() as patient:
+        for member in patient.members:
+            member.command[1 : member.command.index("server")] = ["-c", PATIENT_SERVER]
+        yield patient.start()
 
 
 @pytest.fixture

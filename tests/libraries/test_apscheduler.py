@@ -16,7 +16,7 @@ from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_MISSED
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 
-from harness.processes import eventually
+from harness.processes import Cluster, eventually
 
 pytestmark = pytest.mark.process
 RUNG: Counter[str] = Counter()
@@ -24,6 +24,11 @@ RUNG: Counter[str] = Counter()
 
 def ring(bell: str) -> None:
     RUNG[bell] += 1
+
+
+@pytest.fixture
+def cluster(patient_cluster: Cluster) -> Cluster:
+    return patient_cluster
 
 
 def test_each_job_is_run_once(url: str, steps: Callable[[], Iterator[int]]) -> None:

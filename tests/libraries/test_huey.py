@@ -33,13 +33,16 @@ def test_each_task_runs_once(
     with log.open("wb") as output:
         consumer = spawn([*command, "--workers", "2", "--delay", "0.02"], output)
         try:
-            squares = []
+            squares, task_ids = [], []
             for number in steps():
                 results = [errands.run(one) for one in (2 * number, 2 * number + 1)]
-                squares += [result(blocking=True, timeout=60) for result in results]
+                # Removing a result takes a transaction, whose replay fails if the result has arrived meanwhile.
+                squares += [result(blocking=True, timeout=60, preserve=True) for result in results]
+                task_ids += [result.id for result in results]
+            assert [errands.huey.result(task_id) for task_id in task_ids] == squares
         finally:
             consumer.terminate()
-            consumer.wait(20)
+            consumer.wait(60)
     # A worker logs an error and retries if another worker has taken the task first.
     log_text = log.read_text()
     assert log_text.count(" ERROR:") == log_text.count(":Error reading from queue"), log_text

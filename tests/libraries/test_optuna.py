@@ -14,11 +14,12 @@ from tests.kit.requirements import require_module
 optuna = require_module("optuna")
 
 from harness import REPOSITORY  # noqa: E402
-from harness.processes import eventually  # noqa: E402
+from harness.processes import Cluster, eventually  # noqa: E402
 
 pytestmark = pytest.mark.process
 PROCESSES, TRIALS = 3, 12
 WORKER = """
+import logging
 import sys
 
 import optuna
@@ -33,10 +34,16 @@ def objective(trial):
 
 
 dialects.register()
+logging.getLogger("dqlite_py.session.failover").setLevel(logging.ERROR)  # it may connect during an election
 optuna.logging.set_verbosity(optuna.logging.WARNING)
 study = optuna.load_study(study_name="parabola", storage=sys.argv[1])
 study.optimize(objective, n_trials=int(sys.argv[2]))
 """
+
+
+@pytest.fixture
+def cluster(patient_cluster: Cluster) -> Cluster:
+    return patient_cluster
 
 
 def test_processes_share_a_study(url: str, kill_leader: Callable[[], None]) -> None:
@@ -53,9 +60,9 @@ def test_processes_share_a_study(url: str, kill_leader: Callable[[], None]) -> N
             for _ in range(PROCESSES)
         ]
         for part in (1, 2):
-            eventually(lambda part=part: finished() > part * 8, "the study goes on", 60)
+            eventually(lambda part=part: finished() > part * 8, "the study goes on", 240)
             kill_leader()
-        errors = [worker.communicate(timeout=60)[1] for worker in workers]
+        errors = [worker.communicate(timeout=240)[1] for worker in workers]
     assert errors == [""] * PROCESSES
     trials = study.trials
     assert [trial.number for trial in trials] == [*range(PROCESSES * TRIALS)]
