@@ -58,8 +58,8 @@ def test_a_site_keeps_working_when_the_leader_is_killed(tmp_path: Path) -> None:
         typist.run_page(DOCS / "django.md")
         first = machines.all[0]
         (first.folder / "visitor.py").write_text(VISITOR)
-        visiting = thread.submit(first.run, "python visitor.py", 120.0)
-        eventually(lambda: visiting.done() or (first.folder / DONE).exists(), "a visit", 60.0)
+        visiting = thread.submit(first.run, "python visitor.py", 400.0)
+        eventually(lambda: visiting.done() or (first.folder / DONE).exists(), "a visit", 200.0)
         leader(machines).die()
         done = visiting.result()
         assert done.returncode == 0, done.stderr

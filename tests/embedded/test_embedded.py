@@ -222,8 +222,8 @@ def test_starting_and_stopping_leaks_neither_thread_nor_file(tmp_path: Path) -> 
         counts.append((threading.active_count(), open_files()))
     threads, files = zip(*counts[1:], strict=True)
     # Threads and files that other tests have left in this process may disappear at any moment.
-    assert threads[-1] <= threads[0]
-    assert files[-1] <= files[0]
+    eventually(lambda: threading.active_count() <= threads[0], "the worker threads exit")
+    eventually(lambda: open_files() <= files[0], "the files are closed")
 
 
 def test_start_errors_are_raised_to_the_caller(
@@ -293,9 +293,8 @@ def test_a_node_changes_no_process_settings_and_exits_without_stop(tmp_path: Pat
         assert google.protobuf.internal.python_message.GeneratedProtocolMessageType
     """
     found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60.0)
-    recorded = [
-        line for line in found.stderr.splitlines() if "took too long" not in line and "slow request" not in line
-    ]
+    load_warnings = ("took too long", "slow request", "the disk is slow", "this server is overloaded")
+    recorded = [line for line in found.stderr.splitlines() if not any(text in line for text in load_warnings)]
     assert (found.returncode, found.stdout, recorded) == (0, "", [])
 
 

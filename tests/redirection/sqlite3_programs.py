@@ -11,7 +11,8 @@ from itertools import product
 PATH = "app.db"
 INSERT = "INSERT INTO t VALUES (?)"
 ALL = "SELECT a FROM t ORDER BY a"
-observer = sqlite3.connect(PATH, isolation_level=None, timeout=0)
+# It may have to wait, because a server releases the lock of a closed connection asynchronously.
+observer = sqlite3.connect(PATH, isolation_level=None, timeout=5)
 
 
 def connect(**arguments):
