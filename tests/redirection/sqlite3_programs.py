@@ -17,7 +17,7 @@ observer = sqlite3.connect(PATH, isolation_level=None, timeout=5)
 
 def connect(**arguments):
     observer.executescript("DROP TABLE IF EXISTS t; CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES (1), (2)")
-    return closing(sqlite3.connect(PATH, timeout=0, **arguments))
+    return closing(sqlite3.connect(PATH, **arguments))
 
 
 def show(connection, method, *arguments):
@@ -82,7 +82,7 @@ def each_kind_of_statement():
 
 def locks_and_savepoints():
     for level in ("", "EXCLUSIVE"):
-        with connect(isolation_level=level) as connection:
+        with connect(isolation_level=level, timeout=0) as connection:
             show(connection, "execute", "SAVEPOINT s")
             observer.execute("BEGIN IMMEDIATE")
             show(connection, "execute", "RELEASE s")
