@@ -67,7 +67,9 @@ def running(request: pytest.FixtureRequest, may_build: bool) -> Iterator[Running
 
 
 @pytest.mark.parametrize(("shows", "steps"), PAST_FINDINGS, ids=[shows for shows, _ in PAST_FINDINGS])
-def test_past_findings_do_not_recur(running: RunningSearch, shows: str, steps: list[Step]) -> None:
+def test_past_findings_do_not_recur(running: RunningSearch, shows: str, steps: list[Step], monkeypatch) -> None:
+    # A contended lock must commit its key before this deadline, also on a loaded machine.
+    monkeypatch.setattr("tests.differential.side.BLOCKING_TIMEOUT_S", 2.0)
     difference = running.search.run(steps)
     assert difference is None, f"{shows}: {difference}"
 
