@@ -15,20 +15,11 @@ from harness.processes import eventually, run
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 DEMO = (sys.executable, "-m", "dqlite_py", "demo")
-# The demo's own range of ports overlaps the ranges of parallel test processes.
-DEMO_ON_TEST_PORTS = """
-from itertools import islice
-from dqlite_py.cli.demo import cluster
-from dqlite_py.cli.main import main
-from harness.ports import free_ports
-cluster.free_ports = lambda count: list(islice(free_ports(), count))
-raise SystemExit(main(["demo"]))
-"""
 
 
 @pytest.mark.core
 def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
-    done = run(["env", f"TMPDIR={tmp_path}", sys.executable, "-c", DEMO_ON_TEST_PORTS], timeout_s=300.0)
+    done = run(["env", f"TMPDIR={tmp_path}", *DEMO], timeout_s=300.0)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "All checks passed" in done.stdout
     assert list(tmp_path.iterdir()) == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,6 @@ from rich.console import Console
 from dqlite_py.cli.demo import cluster as demo_cluster
 from dqlite_py.cli.demo.cluster import DemoCluster, DemoFailed, ServerLayout, allocate_layouts
 from dqlite_py.cli.demo.tour import DemoTour
-from harness.ports import free_ports
 from harness.products import etcd_binary
 from tests.kit.requirements import ETCD
 
@@ -37,8 +35,6 @@ def launch_etcd(place: ServerLayout, places: Sequence[ServerLayout]) -> list[str
 def test_the_tour_passes_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.setattr(demo_cluster, "TOTAL_PUTS", 600)
     monkeypatch.setattr(demo_cluster, "KILL_AFTER_PUTS", 200)
-    # The demo's own range of ports overlaps the ranges of parallel test processes.
-    monkeypatch.setattr(demo_cluster, "free_ports", lambda count: list(islice(free_ports(), count)))
     cluster = DemoCluster(allocate_layouts(tmp_path, ("n1", "n2", "n3")), launch_etcd)
     try:
         DemoTour(cluster, Console(width=100), checks_files=False).run()
