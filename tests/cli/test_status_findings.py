@@ -243,8 +243,8 @@ def test_an_expired_certificate_is_the_reason_given(tmp_path: Path, capsys) -> N
 
 
 def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> None:
-    address, peers = "[2001:db8:85a3:1234:5678:8a2e:370:7334]", "http://[2001:db8::7334]:2380"
-    far = rpc_pb2.Member(ID=2, name="n2", clientURLs=[f"http://{address}:2379"], peerURLs=[peers, "http://a:1"])
+    address, peers = "[0000:0000:0000:0000:0000:0000:0000:0001]:9", "http://[0000:000::0001]:2380"
+    far = rpc_pb2.Member(ID=2, name="n2", clientURLs=[f"http://{address}"], peerURLs=[peers, "http://a:1"])
     pose = FakeStatus(2**64 - 1, "a-name-as-k3s-makes-them-8a4f2c11", leader_id=2)
     pose.members = [member(pose.member_id, pose.name, 9), far]
     monkeypatch.setenv("COLUMNS", "80")
@@ -255,10 +255,10 @@ def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> N
         monkeypatch.setenv("COLUMNS", "200")
         assert main(["member", "list", "--endpoints", endpoints]) == 0
         wide = capsys.readouterr().out
-    assert f"{address}:2379" in table
+    assert address in table
     assert max(map(len, [*table.splitlines(), *listed.splitlines()])) <= 80
     assert listed.endswith(f"  peer urls    {peers}\n               http://a:1\n")
-    assert wide.endswith(f"  http://{address}:2379  {peers},http://a:1\n")
+    assert wide.endswith(f"  http://{address}  {peers},http://a:1\n")
 
 
 def test_control_characters_in_names_are_escaped(capsys) -> None:

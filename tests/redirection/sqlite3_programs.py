@@ -11,7 +11,7 @@ from itertools import product
 PATH = "app.db"
 INSERT = "INSERT INTO t VALUES (?)"
 ALL = "SELECT a FROM t ORDER BY a"
-# It may have to wait, because a server releases the lock of a closed connection asynchronously.
+# Writers may wait: a server releases the lock of a closed connection or a failed transaction asynchronously.
 observer = sqlite3.connect(PATH, isolation_level=None, timeout=5)
 
 

@@ -98,11 +98,11 @@ def test_a_lease_renewed_through_a_follower_outlives_the_leader(cluster: Cluster
 def test_an_unrenewed_lease_expires_after_a_failover_and_not_early(cluster: Cluster) -> None:
     leader, others = leader_and_others(cluster)
     client = others[0].client
-    lease_id = client.grant(LEASE_TTL_S).ID
     granted_s = time.monotonic()
+    lease_id = client.grant(LEASE_TTL_S).ID
     for key in (b"leased/1", b"leased/2"):
         client.put(key, b"v", lease=lease_id)
-    before = client.revision()
+    before = cluster.wait_same_revision()  # a member that lacked the keys would seem to have deleted them
     leader.kill()
     for member in others:
         eventually(
