@@ -30,7 +30,13 @@ BUDGET_BYTES = 16 << 20
 
 
 @pytest.fixture
-def small_budget() -> Iterator[None]:
+def small_budget(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Give the test the whole budget, however much of SQLite's heap other tests of this process hold."""
+    used, high_water, set_limit = apsw.memory_used, apsw.memory_high_water, apsw.hard_heap_limit
+    held_bytes = used()
+    monkeypatch.setattr(apsw, "memory_used", lambda: used() - held_bytes)
+    monkeypatch.setattr(apsw, "memory_high_water", lambda reset: high_water(reset) - held_bytes)
+    monkeypatch.setattr(apsw, "hard_heap_limit", lambda limit: set_limit(limit and limit + held_bytes))
     with run_watchdog(BUDGET_BYTES, owns_process=True):
         yield
 
