@@ -26,7 +26,10 @@ trap 'exit 1' HUP INT TERM
 
 cp -R -P "$root" "$scratch/tree"
 cp LICENSE "$here/nfpm.yaml" "$here"/*.sh "$scratch"
-mkdir "$scratch/man" "$scratch/built"
+mkdir "$scratch/man" "$scratch/doc" "$scratch/built"
+# Messages cite these paths, and an operator needs them during an outage.
+cp -R --parents --no-preserve=mode README.md CHANGELOG.md docs/*.md docs/decisions docs/pictures \
+    deploy/prometheus-alerts.yaml deploy/grafana-dashboard.json "$scratch/doc"
 "$python" -m dqlite_py manual "$scratch/man"
 gzip --no-name "$scratch"/man/*
 for shell in bash fish zsh; do "$python" -m dqlite_py completion $shell >"$scratch/completion.$shell"; done

@@ -18,6 +18,7 @@ umask: 0o022
 contents:
   - {src: tree, dst: /usr/lib/dqlite-py, type: tree}
   - {src: dqlite-py.sh, dst: /usr/bin/dqlite-py, file_info: {mode: 0o755}}
+  - {src: doc, dst: /usr/share/doc/dqlite-py, type: tree}
   - {src: man/*.1.gz, dst: /usr/share/man/man1/}
   - {src: completion.bash, dst: /usr/share/bash-completion/completions/dqlite-py}
   - {src: completion.fish, dst: /usr/share/fish/vendor_completions.d/dqlite-py.fish}

@@ -60,6 +60,7 @@ def package_of_checkout(kind: Format, version: str = "") -> Path:
             _run_script("deploy/packages/build.sh", sys.executable, tree, folder, kind)
 
         sources = [wheel, REPOSITORY / "onefile/program.sh", *(REPOSITORY / "deploy/packages").rglob("*.*")]
+        sources += (REPOSITORY / "docs").glob("*.md")
         folder = _cached(f"package-{kind}-{_digest(sources, f'{runtime} {version}')}", make)
     folder.touch()
     for old in sorted(cache().glob("package-*"), key=lambda path: path.stat().st_mtime)[:-KEPT_PACKAGES]:

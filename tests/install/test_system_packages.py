@@ -101,6 +101,8 @@ def test_upgrade_and_removal_keep_the_data_and_settings(tool: PackageTool, machi
     assert machine.check_output("command -v dqlite-py") == "/usr/bin/dqlite-py\n"
     assert RELEASE in machine.check_output("su -s /bin/sh -c 'dqlite-py --version' nobody")
     assert ".TH" in machine.check_output("zcat /usr/share/man/man1/dqlite-py-service-install.1.gz")
+    manual = "cd /usr/share/doc/dqlite-py && cat deploy/prometheus-alerts.yaml docs/disaster-recovery.md"
+    assert "dqlite-py service reset" in machine.check_output(f"su -s /bin/sh -c '{manual}' nobody")
     assert machine.service_state() == "inactive"
     # The shell remembers /usr/bin/dqlite-py, which must then pass the client certificate.
     machine.check_output(f"dqlite-py service install --cluster-init {SETTINGS} && dqlite-py status")
