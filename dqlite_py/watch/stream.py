@@ -442,13 +442,13 @@ class WatchStream:
             self.add_unsynced(watcher)
 
     def _rejection_reason(self, request: rpc.WatchCreateRequest) -> str:
+        if request.start_revision < 0:  # etcd reports this before any other fault of the request
+            return COMPACTED_CANCEL_REASON
         reason = self._authorize(request)
         if reason:
             return reason
         if is_empty_range(filter_from_request(request)):
             return EMPTY_RANGE_CANCEL_REASON
-        if request.start_revision < 0:
-            return COMPACTED_CANCEL_REASON
         if request.watch_id and request.watch_id in self._watchers:
             return DUPLICATE_ID_CANCEL_REASON
         if self._hub.watchers_bytes >= self._hub.max_watchers_bytes:

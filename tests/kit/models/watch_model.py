@@ -82,10 +82,10 @@ class StreamModel:
 
     def _refusal(self, fields: dict[str, Any]) -> str:
         end = fields.get("range_end", b"")
-        if end not in {b"", b"\0"} and fields["key"] >= end:
-            return EMPTY_RANGE_CANCEL_REASON
         if fields.get("start_revision", 0) < 0:
             return COMPACTED_CANCEL_REASON
+        if end not in {b"", b"\0"} and fields["key"] >= end:
+            return EMPTY_RANGE_CANCEL_REASON
         if fields.get("watch_id") and fields["watch_id"] in self.active:
             return DUPLICATE_ID_CANCEL_REASON
         return ""
