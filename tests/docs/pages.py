@@ -39,7 +39,11 @@ DOCS = REPOSITORY / "docs"
 FENCE = re.compile(r"^```(.*?)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 OWN_NAME = re.compile(r"(--name |^name: )n1\b", re.MULTILINE)
 # The requirements of a test that runs the commands of a page. etcdctl comes with etcd.
-PAGE_REQUIREMENTS = (*(program(name, name) for name in ("curl", "openssl", "sqlite3")), ETCD, NETWORK_NAMESPACES)
+PAGE_REQUIREMENTS = (
+    *(program(name, name) for name in ("curl", "openssl", "sqlite3", "unzip")),
+    ETCD,
+    NETWORK_NAMESPACES,
+)
 # How a block is run, by its language.
 RUNNER_BY_LANGUAGE = {
     "sh": "set -euo pipefail\n{text}",
