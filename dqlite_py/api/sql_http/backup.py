@@ -61,6 +61,7 @@ async def copy_database_to_temp_file(
 ) -> str:
     """Copy a database into a temporary file, and return the file's path."""
     path = await scratch.run(scratch.new_path)
+    await scratch.run(scratch.require_space, 1)  # ``append`` does not check a small file
     file = await scratch.run(scratch.open, path, "wb")
     await run(SQL_GRPC_PREFIX + "Backup", request, lambda part: scratch.run(scratch.append, file, part.data))
     return path
