@@ -20,6 +20,7 @@ import msgpack
 from dqlite_py.errors import (
     ConnectionLost,
     CopyAborted,
+    CopyRefused,
     CorruptFile,
     DamagedPage,
     DatabaseNotFound,
@@ -130,6 +131,16 @@ class RepairSource:
 
     def _close(self, number: int) -> None:
         self._open.pop(number)[0].close()
+
+
+@dataclass(frozen=True, slots=True)
+class _RemoteCopy:
+    """A database copy that another member holds open for this one."""
+
+    member_id: int
+    number: int
+    size_bytes: int
+    sha256: bytes
 
 
 @dataclass(slots=True)
@@ -288,6 +299,17 @@ class FileRepairer:
         received = FetchedDatabaseFile(
             path, BaseIndex(index=index, last_write_index=last_write_index), StreamingChecksums(record.page_size)
         )
+        copy = _RemoteCopy(member_id, number, size_bytes, digest)
+        try:
+            await self._download(copy, hosted, received)
+        except (CopyAborted, CopyRefused, DatabaseNotFound, DiskFull):
+            self._env.tasks.spawn(self._abandon(copy))
+            raise
+        await self._env.file_worker.run(partial(self._sync, path))
+        return received
+
+    async def _download(self, copy: _RemoteCopy, hosted: HostedDatabase, received: FetchedDatabaseFile) -> None:
+        path, size_bytes = received.path, copy.size_bytes
         self._yield_to_snapshot()
         if await self._space.must_discard(hosted, path, size_bytes):  # the source has just verified its file
             await self._space.discard(hosted)
@@ -296,8 +318,7 @@ class FileRepairer:
         while True:
             if hosted not in self._databases.hosted:
                 raise DatabaseNotFound  # dropped, or discarded for a snapshot that needs this space
-            request = msgpack.packb([number, offset])
-            data = await call(member_id, "copy.piece", request, _CHUNK_TIMEOUT_S)
+            data = await self._read_chunk(copy, offset)
             if not data:
                 break
             self._yield_to_snapshot()
@@ -305,10 +326,17 @@ class FileRepairer:
             await self._env.file_worker.run(partial(self._write, received, data, offset))
             offset += len(data)
         # Not covered: corrupted in transit.
-        if offset != size_bytes or hasher.digest() != digest:  # pragma: no cover
-            raise PeerFailed(detail=f"the copy of {record.name} does not match its SHA-256")
-        await self._env.file_worker.run(partial(self._sync, path))
-        return received
+        if offset != size_bytes or hasher.digest() != copy.sha256:  # pragma: no cover
+            raise PeerFailed(detail=f"the copy of {hosted.record.name} does not match its SHA-256")
+
+    async def _read_chunk(self, copy: _RemoteCopy, offset: int) -> bytes:
+        request = msgpack.packb([copy.number, offset])
+        return await self._transport.call(copy.member_id, "copy.piece", request, _CHUNK_TIMEOUT_S)
+
+    async def _abandon(self, copy: _RemoteCopy) -> None:
+        """Close a copy by reading past its end, so that the source's limit of open copies does not block a retry."""
+        with suppress(OutcomeUnknown, RequestRefused):  # the source then closes it after ``_UNUSED_S``
+            await self._read_chunk(copy, copy.size_bytes)
 
     def _yield_to_snapshot(self) -> None:
         """Raise CopyAborted if this member needs a snapshot. A copy would wait for it while occupying its space."""
