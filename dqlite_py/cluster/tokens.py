@@ -62,7 +62,7 @@ class ClusterToken:
             raise InvalidSetting(
                 setting="token",
                 reason=f"must have {MIN_TOKEN_LENGTH} to {MAX_TOKEN_LENGTH} characters; `dqlite-py token --generate` "
-                "creates a strong token",
+                "creates one for a new cluster, and `dqlite-py service token` prints that of an installed server",
             )
         if not (text.isascii() and text.isprintable()) or " " in text or ":" in text:
             raise InvalidSetting(setting="token", reason="must be printable ASCII without spaces or colons")
