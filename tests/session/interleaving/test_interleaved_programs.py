@@ -1,6 +1,6 @@
 """Interleaved random programs behave through every interface as they do on sqlite3.
 
-``PROGRAM_SEED`` sets the first seed of the long run, ``PROGRAM_MINUTES`` its duration.
+``PROGRAM_SEED`` sets the first seed of the long run, ``PROGRAM_MINUTES`` its minimum duration.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ QUICK_SEEDS = range(21)
 # A pragma and a BEGIN in an early transaction, no parameter sets after an outdated read, and a blob under query_only.
 RARE_PROGRAMS = ((5016, "blocking"), (5033, "asyncio"), (5050, "redirected"), (5067, "blocking"))
 QUICK_SHRINK_RUNS = 20
+MAX_SEEDS_FOR_COVERAGE = 100  # a run continues past its time until it has compared every kind of step
 MIN_KNOWN_FAULTS = 13
 CONTROL_TIMEOUT_S = 3600
 
@@ -61,7 +62,7 @@ def test_many_interleaved_programs_match_sqlite3(product):
     for seed in count(first_seed):
         campaign.run(seed)
         adapters.run(seed, ADAPTERS)
-        if time.monotonic() > end_s:
+        if time.monotonic() > end_s and (not campaign.gaps() or seed - first_seed >= MAX_SEEDS_FOR_COVERAGE):
             break
     print(f"seeds {first_seed} to {seed}")
     print(adapters.summary())
