@@ -149,10 +149,9 @@ class VectorComparison:
     async def lost_speculation(self) -> None:
         cluster, leader = self._cluster, leader_of(self._cluster)
         await execute(leader, "PRAGMA user_version = 1")  # its first write needs a quorum
-        before = leader.replica.databases.last_write_index(NAME)
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, INSERT))
-        await cluster.wait_for(lambda: leader.replica.databases.last_write_index(NAME) > before, "speculation")
+        await cluster.wait_for(lambda: leader.database(NAME).speculation, "speculation")
         await cluster.wait_for(lambda: cluster.leader not in {None, leader}, "another leader")
         await asyncio.gather(lost, return_exceptions=True)
         cluster.network.heal()
