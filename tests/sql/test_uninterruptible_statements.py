@@ -181,6 +181,17 @@ def test_every_kind_of_long_call_times_out(member: ServerProcess, kind: str, see
     assert member.terminate(60) == 0
 
 
+@pytest.mark.parametrize(
+    ("path", "before", "after"),
+    [("query?transaction&", [], []), ("request?transaction&", [], []), ("query?", ["BEGIN"], ["COMMIT"])],
+    ids=["query", "request", "script"],
+)
+def test_each_query_of_an_abandoned_snapshot_reports_the_error_over_http(member, path, before, after) -> None:
+    body = [*before, "SELECT a FROM t", f"SELECT {call()}", *after]
+    results = json.loads(post(member, f"/db/{path}database=app", body))["results"]
+    assert ["cannot stop" in one.get("error", "") for one in results] == [sql.startswith("SELECT") for sql in body]
+
+
 def test_a_users_abandoned_statements_are_limited_and_do_not_count_against_others(member: ServerProcess) -> None:
     with closing(connect(member)) as connection:
         for _ in range(MAX_ABANDONED_REPEATS):

@@ -315,6 +315,8 @@ class HttpStatementRunner:
             request.connection.CopyFrom(pragmas)
         first: pb.QueryResponse = await self._call_creating_database(READ_PATH, request)
         self._results.observe_version(first.version)
+        if first.HasField("error") and not first.more:  # the whole call failed, for example by a timeout
+            return [first] * len(request.more)
         return list(first.more)
 
     async def add_read_result(self, response: pb.QueryResponse, started_s: float) -> None:
