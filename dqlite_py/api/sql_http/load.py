@@ -242,8 +242,7 @@ class DatabaseLoader:
         Raises GrpcError if another client has written to the database in the meantime.
         """
         scratch, database = self._scratch, self._options.database
-        query = pb.QueryRequest(database=database, statement=pb.Statement(sql="SELECT 1"))
-        version = (await self._run(READ_PATH, query)).version
+        version = await self._read_version()
         path = await copy_database_to_temp_file(self._run, pb.BackupRequest(database=database), scratch)
         # Half is for the journal.
         growth_bytes_max = await scratch.run(scratch.require_space, CHUNK_BYTES) // 2
@@ -257,6 +256,14 @@ class DatabaseLoader:
         await scratch.run_slow_job_in_thread(apply_dump, path, dump, state, growth_bytes_max, is_late)
         copy = await scratch.run(lambda: UploadedBody(scratch.open(path, "rb")))
         await self._replace(copy, version)
+
+    async def _read_version(self) -> int:
+        """Return the version of the database. Raises StatementError if the read fails as a whole."""
+        query = pb.QueryRequest(database=self._options.database, statement=pb.Statement(sql="SELECT 1"))
+        response: pb.QueryResponse = await self._run(READ_PATH, query)
+        if response.HasField("error") and not response.version:
+            raise StatementError(code=response.error.code, message=response.error.message, statement=0, offset=-1)
+        return response.version
 
     @asynccontextmanager
     async def _ensured_database(self) -> AsyncIterator[None]:

@@ -17,11 +17,16 @@ from typing import Any, Final
 import pytest
 
 from dqlite_py.api.sql_http.error_messages import OUTCOME_UNKNOWN_PREFIX
+from dqlite_py.sql import unary_query
+from dqlite_py.sqlite.statement_errors import StatementError
 from harness.memory import peak_bytes, reset_peak
 from harness.processes import Cluster, eventually, run
+from tests.api.hrana.simulated import run_hrana_scenario
+from tests.api.sql_http.handlers import sql_handler
 from tests.api.sql_http.http_client import HttpResponse, download, query_rows, send_request
 from tests.api.sql_http.leader_changes import changing_leaders
 from tests.client.programs.contents import assert_same, contents
+from tests.kit.clients.web_client import call_handler, request
 from tests.kit.requirements import MOUNTS, requires
 
 pytestmark = pytest.mark.process
@@ -141,6 +146,23 @@ def test_a_dump_of_sqlite3_with_a_full_text_index_is_added(follower: str, databa
     assert query_rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
     assert loaded(send_request(follower, url, dump))
     assert query_rows(follower, database, "SELECT words.rowid, a FROM words('banana'), t") == [[5, 1]]
+
+
+def test_a_load_that_cannot_read_the_database_reports_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise StatementError(code=sqlite3.SQLITE_NOMEM, message="out of memory", statement=0, offset=-1)
+
+    async def scene(cluster: Any) -> None:
+        handler, url = sql_handler(cluster.leader, tmp_path), "/db/load?database=app"
+        dump = b"PRAGMA writable_schema=ON; CREATE TABLE u(a);"  # this runs on a copy
+        await call_handler(handler, request(url, b"CREATE TABLE t(a)"))
+        with monkeypatch.context() as patch:
+            patch.setattr(unary_query, "run_short_query", fail)
+            refused = (await call_handler(handler, request(url, dump))).json()
+        assert [one["error"] for one in refused.get("results", ())] == ["out of memory"], refused
+        assert (await call_handler(handler, request(url, dump))).json() == {"results": [{}]}
+
+    run_hrana_scenario(tmp_path, scene, size=1)
 
 
 def test_a_dump_may_exceed_the_limits_of_requests_and_statements(follower: str, database: str) -> None:
