@@ -104,8 +104,13 @@ class LoadGenerator:
 
 
 @contextmanager
-def load_generator(program: Path, cluster: Cluster, objects: Objects) -> Iterator[LoadGenerator]:
-    """Connect the clients to a started ``tls_cluster``, start their watches and create the objects."""
+def load_generator(
+    program: Path, cluster: Cluster, objects: Objects, *, requires_leader: bool = True
+) -> Iterator[LoadGenerator]:
+    """Connect the clients to a started ``tls_cluster``, start their watches and create the objects.
+
+    With ``requires_leader``, a slow election ends the watches, and the generator fails.
+    """
     command = [
         str(program),
         "-endpoints=" + ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints),
@@ -113,6 +118,7 @@ def load_generator(program: Path, cluster: Cluster, objects: Objects) -> Iterato
         f"-clients={CLIENTS}",
         f"-objects={objects.number}",
         f"-bytes={objects.size_bytes}",
+        f"-require-leader={requires_leader}",
     ]
     # One thread and rare garbage collections leave the most CPU time to the servers.
     env = {**os.environ, "GOMAXPROCS": "1", "GOGC": "400"}

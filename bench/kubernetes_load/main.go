@@ -147,14 +147,19 @@ func main() {
 	clients := flag.Int("clients", 32, "number of clients, each with its own prefix and watch")
 	objects := flag.Int("objects", 2048, "number of objects")
 	size := flag.Int("bytes", 3000, "size of an object")
+	requiresLeader := flag.Bool("require-leader", true, "fail if a watch's member stays without a leader")
 	flag.Parse()
 	log.SetFlags(0)
 
+	watches := context.Background()
+	if *requiresLeader {
+		watches = clientv3.WithRequireLeader(watches)
+	}
 	g := &generator{}
 	for number := range *clients {
 		client := connect(strings.Split(*endpoints, ","), *certificates)
 		r := &resource{client: client, prefix: fmt.Sprintf("/registry/type-%02d/", number)}
-		r.watch()
+		r.watch(watches)
 		g.resources = append(g.resources, r)
 	}
 	random := rand.New(rand.NewSource(0))

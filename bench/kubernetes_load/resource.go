@@ -28,8 +28,8 @@ type object struct {
 }
 
 // watch returns when the watch is established, and records its events from then on.
-func (r *resource) watch() {
-	responses := r.client.Watch(clientv3.WithRequireLeader(context.Background()), r.prefix,
+func (r *resource) watch(ctx context.Context) {
+	responses := r.client.Watch(ctx, r.prefix,
 		clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithProgressNotify(), clientv3.WithCreatedNotify())
 	if first := <-responses; !first.Created || first.Err() != nil {
 		log.Fatalf("cannot watch %s: %v", r.prefix, first.Err())

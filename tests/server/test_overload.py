@@ -23,7 +23,10 @@ def statuses(generator, **load):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_refused_put_has_no_effect_and_refusals_end_although_the_leader_fails(seed):
     program = generator_program(build=True)
-    with tls_cluster(Dqlite()) as cluster, load_generator(program, cluster.start(), Objects(number=1)) as generator:
+    with (
+        tls_cluster(Dqlite()) as cluster,
+        load_generator(program, cluster.start(), Objects(number=1), requires_leader=False) as generator,
+    ):
         capacity_per_s = (
             statuses(generator, writers=256, seconds=CAPACITY_LOAD_S, deadline_s=30)["ok"] / CAPACITY_LOAD_S
         )
