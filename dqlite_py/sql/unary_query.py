@@ -9,6 +9,7 @@ from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
+from dqlite_py.system.time_slices import wait_for_slice
 from dqlite_py.user_sql.programs import NeedsCallbacks
 from dqlite_py.user_sql.statements import StatementRunner
 
@@ -53,6 +54,7 @@ def run_query_batch(
     first = None
     callbacks = request.callbacks if request.HasField("callbacks") else None
     for statement in (request.statement, *request.more):
+        wait_for_slice(tenant)  # a short query ends before SQLite calls the progress handler
         single = pb.QueryRequest(
             statement=statement, connection=request.connection, packs_rows=request.packs_rows, callbacks=callbacks
         )

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
@@ -223,6 +223,17 @@ def test_a_long_call_finishes_at_a_low_priority_and_its_transaction_continues_at
             connection.execute("COMMIT")
             assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,)]
         assert member.terminate(60) == 0
+
+
+def test_many_short_queries_of_one_snapshot_keep_the_normal_priority() -> None:
+    with Cluster(Dqlite(), 1) as cluster, ThreadPoolExecutor(1) as pool:
+        prepare(cluster.start())
+        (member,) = cluster.members
+        queries = [f"SELECT {number} + {call(50)}" for number in range(200)]
+        running = pool.submit(post, member, "/db/query?transaction&database=app", queries)
+        while wait([running], 0.02).not_done:
+            assert demoted_threads(member) == 0
+        assert [one["values"] for one in json.loads(running.result())["results"]] == [[[n]] for n in range(200)]
 
 
 def test_an_endless_call_times_out_while_a_virtual_table_stores_its_buffers(member: ServerProcess) -> None:
