@@ -17,6 +17,8 @@ NIGHTLY_ONLY: Final = (
     "tests/bench/",
     "tests/jepsen/",
     "tests/kubernetes/soak/",
+    "tests/session/interleaving/test_interleaved_programs.py::test_the_comparison_finds_",
+    "tests/simulation/test_traces.py",
     "tests/sql/unusual/test_unusual_programs.py::test_the_generator_finds_",
     # Exhaustive sweeps, of which the quick tests run a sample.
     "tests/client/cancellation/test_random_cancellations.py::test_an_interruption_at_each_wait_",
