@@ -5,8 +5,12 @@ from __future__ import annotations
 import os
 import resource
 import sys
+from contextlib import ExitStack
 
 RESERVED_DESCRIPTORS = 256  # or a quarter of the limit; kept for logs and databases
+# A rejected connection frees its number after the next few were accepted. If one free number
+# sufficed, these would be admitted although their own numbers are in the reserve.
+PROBED_DESCRIPTORS = 16
 
 
 def raise_descriptor_limit() -> None:
@@ -32,9 +36,11 @@ def is_near_descriptor_limit() -> bool:
     new connections.
     """
     try:
-        lowest_free = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
+        with ExitStack() as probes:
+            for _ in range(PROBED_DESCRIPTORS):
+                number = os.open("/", os.O_RDONLY | os.O_CLOEXEC)  # the kernel returns the lowest free one
+                probes.callback(os.close, number)
     except OSError:
         return True
-    os.close(lowest_free)
     limit = descriptor_limit()
-    return lowest_free >= limit - min(RESERVED_DESCRIPTORS, limit // 4)
+    return number >= limit - min(RESERVED_DESCRIPTORS, limit // 4)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -10,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.processes import Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess, run
 
 pytestmark = pytest.mark.process
 
@@ -57,6 +58,20 @@ def test_a_flood_of_silent_tls_peers_does_not_exhaust_the_members_file_descripto
     assert command != member.command
     member.start(command=with_few_files([*command, "--peer-auto-tls"]))
     assert_outlives_connections(member, member.address.peer_port, 3 * FILES)
+
+
+def test_the_descriptor_of_a_rejected_connection_does_not_open_the_reserve() -> None:
+    program = """
+import os
+from dqlite_py.system.open_files import is_near_descriptor_limit
+held = [os.dup(1) for _ in range(800)]
+os.close(held[0])
+print(is_near_descriptor_limit())
+os.closerange(held[1], held[100])
+print(is_near_descriptor_limit())
+"""
+    done = run(with_few_files([sys.executable, "-c", program]))
+    assert done.stdout.split() == ["True", "False"], done.stderr
 
 
 def test_an_invalid_peer_host_name_does_not_stop_a_member(member: ServerProcess) -> None:
