@@ -11,6 +11,7 @@ RESERVED_DESCRIPTORS = 256  # or a quarter of the limit; kept for logs and datab
 # A rejected connection frees its number after the next few were accepted. If one free number
 # sufficed, these would be admitted although their own numbers are in the reserve.
 PROBED_DESCRIPTORS = 16
+_C_INT_MAX = 2**31 - 1
 
 
 def raise_descriptor_limit() -> None:
@@ -35,6 +36,11 @@ def is_near_descriptor_limit() -> bool:
     The remaining descriptors should then be kept for the Raft log and the databases, not spent on
     new connections.
     """
+    limit = min(descriptor_limit(), _C_INT_MAX)
+    first_reserved = limit - min(RESERVED_DESCRIPTORS, limit // 4)
+    # The usual case needs no probes. Each one releases the GIL, which stalls the caller beside a busy thread.
+    if not any(map(_is_open, range(max(0, first_reserved - PROBED_DESCRIPTORS), first_reserved))):
+        return False
     try:
         with ExitStack() as probes:
             for _ in range(PROBED_DESCRIPTORS):
@@ -42,5 +48,12 @@ def is_near_descriptor_limit() -> bool:
                 probes.callback(os.close, number)
     except OSError:
         return True
-    limit = descriptor_limit()
-    return number >= limit - min(RESERVED_DESCRIPTORS, limit // 4)
+    return number >= first_reserved
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.get_inheritable(descriptor)  # keeps the GIL, unlike fstat
+    except OSError:
+        return False
+    return True
