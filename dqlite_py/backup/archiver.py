@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ MAX_RETRY_DELAY_S: Final = 10.0  # after a failure
 _READ_BYTES: Final = 1 << 20  # per read of the log, which runs on the event loop
 _LISTING_SHARE: Final = 0.05  # of elapsed time; a destination with many files is listed less often
 _LAST_SAMPLE_S: Final = 0.3  # at shutdown, when the other members may be gone already
+_SUPERSEDED_FILES_MAX: Final = 16  # whose deletion is retried; retention deletes older ones
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +72,8 @@ class LogArchiver:
         self._standby = ArchiverStandby(self._destination.member_name, self._interval_s)
         self._builder: SegmentBuilder | None = None  # None until the first listing
         self._idle: ArchiveSegment | None = None  # this member's last segment, if it has no entries
+        self._superseded_paths: deque[str] = deque(maxlen=_SUPERSEDED_FILES_MAX)
+        self._deletion_error = ""
         self._has_written = False
         self._is_bucket = s3.is_s3_url(self._destination.location)
         self._recoverable_index: int | None = None  # the archive's end in the last listing, if it had a base
@@ -340,11 +344,24 @@ class LogArchiver:
             self._has_written = True
             destination.base_snapshot_needed.set()  # the scheduler checks whether there is one
         if idle is not None and period is not None and idle.name != segment.name:
-            try:
-                await run_in_backup_thread(lambda _: storage.unlink(os.path.join(destination.location, idle.name)))
-            except SnapshotRefused as error:
-                self._health.retention_failures += 1
-                self._health.retention_error = error.reason
+            self._superseded_paths.append(os.path.join(destination.location, idle.name))
+        await self._delete_superseded()
+
+    async def _delete_superseded(self) -> None:
+        """Delete the files that newer ones have replaced. A failure is reported until a later call succeeds."""
+        health, paths, reason = self._health, self._superseded_paths, ""
+        try:
+            while paths:
+                await run_in_backup_thread(lambda _: storage.unlink(paths[-1]))
+                paths.pop()
+        except SnapshotRefused as error:
+            reason = error.reason
+            health.retention_failures += 1
+            if not self._deletion_error:
+                log.error("cannot delete a superseded backup file; retrying", extra={"reason": reason})
+        if health.retention_error in ("", self._deletion_error):  # another task's report stays
+            health.retention_error = reason
+        self._deletion_error = reason
 
     def _record_archived(self, period: TimePeriod | None, *, is_current: bool) -> None:
         """Update the backup status with the time up to which all changes are archived.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from dqlite_py.backup import storage
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.schedule import next_due_time_s
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
@@ -125,6 +126,25 @@ def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(tmp_path
     assert (len(member.saved), health.snapshot_failures, health.retention_failures) == (1, 0, 1)
     assert "scheduled-n1-5.zip" in health.retention_error
     assert before < names(tmp_path)
+
+
+@pytest.mark.parametrize("outage_s", [1, 60], ids=["ended", "lasting"])
+def test_a_failed_deletion_of_an_idle_segment_is_reported_until_one_succeeds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, outage_s: int
+) -> None:
+    member, unlink = FakeBackupMember(), storage.unlink
+
+    def unlink_unless_unavailable(path: str) -> None:
+        if path.endswith(".changes") and 10 <= member.now_s() - NOON_S < 10 + outage_s:
+            raise SnapshotRefused(reason=f"cannot delete {path}")
+        unlink(path)
+
+    monkeypatch.setattr(storage, "unlink", unlink_unless_unavailable)
+    health = member.run_backups(SnapshotConfig(directory=str(tmp_path), archive_interval_s=1), 20)
+    assert health.retention_failures > 0
+    assert bool(health.retention_error) == (outage_s > 10)
+    assert (len(list(tmp_path.glob("*.changes"))) == 1) == (outage_s < 10)
+    assert caplog.text.count("cannot delete a superseded backup file") == 1
 
 
 def test_an_unreadable_directory_at_startup_is_not_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -67,6 +67,8 @@ def test_a_failing_mirror_is_reported_until_it_recovers(tmp_path: Path, capsys: 
     with Cluster(size=1, options=options) as cluster:
         (server,) = cluster.start().members
         eventually(lambda: has_snapshot(server, "snapshot-mirror"), "the base snapshot")
+        # Retention runs under the snapshot's claim. Its failure would be reported until the next snapshot.
+        eventually(lambda: not list(mirror.glob("*.claim")), "the end of retention")
         code, row, _ = status(capsys, server)
         assert code == 0
         assert row["last_log_index"] >= row["committed_index"] > 0
