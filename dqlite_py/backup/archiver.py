@@ -32,6 +32,7 @@ MAX_RETRY_DELAY_S: Final = 10.0  # after a failure
 _READ_BYTES: Final = 1 << 20  # per read of the log, which runs on the event loop
 _LISTING_SHARE: Final = 0.05  # of elapsed time; a destination with many files is listed less often
 _LAST_SAMPLE_S: Final = 0.3  # at shutdown, when the other members may be gone already
+_DELETION_RETRY_DELAY_S: Final = 30.0
 _SUPERSEDED_FILES_MAX: Final = 16  # whose deletion is retried; retention deletes older ones
 
 log = logging.getLogger(__name__)
@@ -72,12 +73,12 @@ class LogArchiver:
         self._standby = ArchiverStandby(self._destination.member_name, self._interval_s)
         self._builder: SegmentBuilder | None = None  # None until the first listing
         self._idle: ArchiveSegment | None = None  # this member's last segment, if it has no entries
-        self._superseded_paths: deque[str] = deque(maxlen=_SUPERSEDED_FILES_MAX)
+        self._superseded_names: deque[str] = deque(maxlen=_SUPERSEDED_FILES_MAX)
         self._deletion_error = ""
         self._has_written = False
         self._is_bucket = s3.is_s3_url(self._destination.location)
         self._recoverable_index: int | None = None  # the archive's end in the last listing, if it had a base
-        self._upload_at_s = self._list_at_s = 0.0
+        self._upload_at_s = self._list_at_s = self._delete_at_s = 0.0
         self._listing_s = 0.0  # the duration of the last listing
         self.archived_index = 0  # the log must be retained after it
 
@@ -130,6 +131,8 @@ class LogArchiver:
         return self._is_bucket_complete and self._has_written and is_confirmed
 
     async def _step(self) -> None:
+        if self._deletion_error and self._clock.now_s() >= self._delete_at_s:
+            await self._delete_superseded()
         now_s = self._clock.now_s()
         if self._is_idle:
             self._standby.postpone_takeover(now_s)
@@ -343,19 +346,22 @@ class LogArchiver:
         if not self._has_written:
             self._has_written = True
             destination.base_snapshot_needed.set()  # the scheduler checks whether there is one
+        if segment.name in self._superseded_names:  # a name can recur after the clock was put back
+            self._superseded_names.remove(segment.name)
         if idle is not None and period is not None and idle.name != segment.name:
-            self._superseded_paths.append(os.path.join(destination.location, idle.name))
-        await self._delete_superseded()
+            self._superseded_names.append(idle.name)
+            await self._delete_superseded()
 
     async def _delete_superseded(self) -> None:
         """Delete the files that newer ones have replaced. A failure is reported until a later call succeeds."""
-        health, paths, reason = self._health, self._superseded_paths, ""
+        health, location, names = self._health, self._destination.location, self._superseded_names
+        reason = ""
         try:
-            while paths:
-                await run_in_backup_thread(lambda _: storage.unlink(paths[-1]))
-                paths.pop()
+            while names:
+                await run_in_backup_thread(lambda _: storage.unlink(os.path.join(location, names[-1])))
+                names.pop()
         except SnapshotRefused as error:
-            reason = error.reason
+            reason, self._delete_at_s = error.reason, self._clock.now_s() + _DELETION_RETRY_DELAY_S
             health.retention_failures += 1
             if not self._deletion_error:
                 log.error("cannot delete a superseded backup file; retrying", extra={"reason": reason})

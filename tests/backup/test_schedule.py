@@ -147,6 +147,20 @@ def test_a_failed_deletion_of_an_idle_segment_is_reported_until_one_succeeds(
     assert caplog.text.count("cannot delete a superseded backup file") == 1
 
 
+def test_a_failed_deletion_is_retried_without_another_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    unlink, failures = storage.unlink, [SnapshotRefused(reason="no response")]
+
+    def fail_once(path: str) -> None:
+        if path.endswith(".changes") and failures:
+            raise failures.pop()
+        unlink(path)
+
+    monkeypatch.setattr(storage, "unlink", fail_once)
+    health = FakeBackupMember().run_backups(SnapshotConfig(directory=str(tmp_path), archive_interval_s=60), 110)
+    assert (health.retention_failures, health.retention_error) == (1, "")
+    assert len(list(tmp_path.glob("*.changes"))) == 1
+
+
 def test_an_unreadable_directory_at_startup_is_not_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_first_listings(monkeypatch, 1)
     member = FakeBackupMember()
