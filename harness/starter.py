@@ -135,6 +135,8 @@ def _starter() -> ForkServer:
 
 
 def _can_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
+    if not hasattr(os, "pidfd_open"):  # builds of Python for old kernels lack it, such as conda-forge's
+        return False
     if environment.get("KIT_STARTS") != "forked" or list(command[: len(PROGRAM)]) != PROGRAM:
         return False
     return not any(one.startswith(FRESH_INTERPRETER_VARIABLES) for one in environment)
