@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -28,6 +29,16 @@ class KeyPair:
         """Simulate a renewal: overwrite ``other`` with this pair, the key first."""
         other.key.write_bytes(self.key.read_bytes())
         other.certificate.write_bytes(self.certificate.read_bytes())
+
+
+def trusting_context(cafile: Path | str | None = None, *, cadata: str | None = None) -> ssl.SSLContext:
+    """Return a verifying client context that accepts the certificates of an ``Authority`` on every Python.
+
+    Like many handmade certificates, they lack the key identifiers that Python 3.13 requires by default.
+    """
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def _name(common_name: str) -> x509.Name:

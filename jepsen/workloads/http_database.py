@@ -8,7 +8,6 @@ text states whether the outcome is unknown.
 from __future__ import annotations
 
 import json
-import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2 as sql
 from harness.etcd_client import EtcdClient, RpcFailed
+from harness.pki import trusting_context
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, SharedDatabase, to_python
 
@@ -131,7 +131,7 @@ class HttpDatabase(SharedDatabase):
 
 def _opener(files: Mapping[str, str]) -> urllib.request.OpenerDirector:
     """Return a URL opener that uses the given TLS files, if any."""
-    context = ssl.create_default_context(cafile=files.get("cafile"))
+    context = trusting_context(files.get("cafile"))
     if "certfile" in files:
         context.load_cert_chain(files["certfile"], files.get("keyfile"))
     # Ignore proxies that are configured in the environment.

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from dqlite_py.api.listeners import HttpServer
-from harness.pki import Authority
+from harness.pki import Authority, trusting_context
 from tests.http.minimal_port import failed, no_page
 
 
@@ -21,7 +21,7 @@ class Handshake:
 
     def __init__(self, authority: Authority) -> None:
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        context = ssl.create_default_context(cafile=str(authority.path))
+        context = trusting_context(authority.path)
         self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname="127.0.0.1")
 
     def step(self) -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import re
-import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed
-from harness.pki import Authority
+from harness.pki import Authority, trusting_context
 from harness.processes import Cluster, ServerProcess
 from harness.products import Options
 from harness.tls_servers import SecureDqlite, credentials
@@ -120,7 +119,7 @@ def test_a_jwt_of_an_older_auth_revision_is_rejected(ca: Authority, cluster: Clu
 
 def test_the_gateway_ignores_client_certificates(ca: Authority, cluster: Cluster) -> None:
     pair = ca.issue("root")
-    context = ssl.create_default_context(cafile=str(ca.path))
+    context = trusting_context(ca.path)
     context.load_cert_chain(pair.certificate, pair.key)
     address = cluster.members[2].address.client
     request = urllib.request.Request(f"https://{address}/v3/kv/range", b'{"key":"YQ=="}')
@@ -136,7 +135,7 @@ def test_the_gateway_ignores_client_certificates(ca: Authority, cluster: Cluster
 def test_sql_over_http_accepts_certificates_and_passwords(ca: Authority, cluster: Cluster) -> None:
     def query_status(name: str, **headers: str) -> int:
         pair = ca.issue(name)
-        context = ssl.create_default_context(cafile=str(ca.path))
+        context = trusting_context(ca.path)
         context.load_cert_chain(pair.certificate, pair.key)
         url = f"https://{cluster.members[1].address.client}/db/query"
         request = urllib.request.Request(url, b'["SELECT 1"]', headers)

@@ -14,7 +14,7 @@ import uvloop
 
 from dqlite_py.http.client_port import FIRST_BYTES_TIMEOUT_S, ClientPort, ListenerConfig
 from dqlite_py.http.connections import ConnectionLimits, certificate_common_name
-from harness.pki import Authority
+from harness.pki import Authority, trusting_context
 from tests.http.minimal_port import port
 from tests.kit.clients import raw_h2 as h2
 
@@ -37,7 +37,7 @@ class Secure:
         self._writers: list[asyncio.StreamWriter] = []
 
     async def connect(self, *alpn: str) -> Streams:
-        context = ssl.create_default_context(cafile=str(self.trusted))
+        context = trusting_context(self.trusted)
         if alpn:
             context.set_alpn_protocols(list(alpn))
         return self._kept(await asyncio.open_connection("127.0.0.1", self.number, ssl=context))

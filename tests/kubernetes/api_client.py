@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import http.client
 import json
-import ssl
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+
+from harness.pki import trusting_context
 
 CALL_TIMEOUT_S = 60.0
 IDLE_S = 30.0
@@ -32,7 +33,7 @@ class ApiClient:
 
     def __init__(self, port: int, authority: Path, token: str) -> None:
         self.port = port
-        self._context = ssl.create_default_context(cafile=str(authority))
+        self._context = trusting_context(authority)
         self._token = token
         self._own = threading.local()
 

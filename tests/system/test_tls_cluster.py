@@ -16,7 +16,7 @@ import grpc
 import pytest
 
 from harness.etcd_client import EtcdClient, RpcFailed
-from harness.pki import Authority, KeyPair
+from harness.pki import Authority, KeyPair, trusting_context
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import etcd_binary
@@ -40,7 +40,7 @@ def cluster(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 def https(ca: Authority, pair: KeyPair | None) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=str(ca.path))
+    context = trusting_context(ca.path)
     if pair is not None:
         context.load_cert_chain(pair.certificate, pair.key)
     return context
@@ -122,7 +122,7 @@ def test_a_plain_connection_is_refused_with_a_line_and_no_traceback(cluster: Clu
 def test_a_peer_without_a_certificate_is_refused(cluster: Cluster, ca: Authority, tmp_path: Path) -> None:
     member = cluster.members[2]
     stranger = Authority(tmp_path, "other").issue("peer")
-    context = ssl.create_default_context(cafile=str(ca.path))
+    context = trusting_context(ca.path)
     for pair in (None, stranger):
         if pair is not None:
             context.load_cert_chain(pair.certificate, pair.key)
@@ -244,7 +244,7 @@ def test_auto_tls_generates_a_certificate_for_a_single_server(ca: Authority, tmp
         for path in (lone.address.data_dir / "pki").iterdir():
             assert path.stat().st_mode & 0o777 == 0o600
         port = lone.address.metrics_port
-        trusting = ssl.create_default_context(cadata=bundle.decode())
+        trusting = trusting_context(cadata=bundle.decode())
         with urllib.request.urlopen(f"https://127.0.0.1:{port}/cacerts", timeout=10, context=trusting) as response:
             assert response.read() == bundle
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import ssl
 import time
 from contextlib import closing
 from http.client import HTTPConnection, HTTPSConnection
@@ -12,7 +11,7 @@ import pytest
 
 from dqlite_py.api.routes import STALL_TIMEOUT_S
 from harness.mixed_versions import released_server, runs_as
-from harness.pki import Authority
+from harness.pki import Authority, trusting_context
 from harness.processes import Cluster, eventually
 from harness.tls_servers import credentials, secure_cluster
 from tests.api.hrana.hrana_client import CLOSE, HranaStream, execute, stmt, transaction_steps
@@ -28,7 +27,7 @@ def test_a_client_certificate_identifies_the_user_also_after_forwarding(tmp_path
     ca = Authority(tmp_path)
 
     def post(member, user, baton, *requests):
-        context, pair = ssl.create_default_context(cafile=ca.path), ca.issue(user)
+        context, pair = trusting_context(ca.path), ca.issue(user)
         context.load_cert_chain(pair.certificate, pair.key)
         with closing(HTTPSConnection(member.address.client, context=context)) as connection:
             body = json.dumps({"baton": baton, "requests": requests})

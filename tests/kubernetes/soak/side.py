@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import os
 import signal
-import ssl
 import sys
 import threading
 import time
@@ -18,7 +17,7 @@ from pathlib import Path
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.version import PRODUCT_VERSION
-from harness.pki import Authority
+from harness.pki import Authority, trusting_context
 from harness.processes import ServerProcess, WaitTimeout, eventually
 from harness.products import Dqlite, Etcd
 from tests.kubernetes.datastore import Datastore
@@ -67,7 +66,7 @@ class Side:
         self._stopped = threading.Event()  # the load has ended
         self._closed = threading.Event()  # the processes are being stopped
         pair = self._ca.issue("metrics")
-        self._tls = ssl.create_default_context(cafile=self._ca.path)
+        self._tls = trusting_context(self._ca.path)
         self._tls.load_cert_chain(pair.certificate, pair.key)
 
     def _configure_components(self) -> None:
