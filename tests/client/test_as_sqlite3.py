@@ -459,6 +459,7 @@ def test_the_schema_shows_only_the_users_tables(driver: Driver, connection: Any)
     connection.backup(copy)
     found = copy.execute("SELECT DISTINCT tbl_name FROM sqlite_master WHERE sql NOT NULL")
     assert sorted(name for (name,) in found) == made
+    copy.close()
 
 
 def test_savepoints_may_share_a_name(driver: Driver, connection: Any) -> None:
@@ -517,7 +518,9 @@ def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(drive
 def test_threads_can_share_a_connection(driver: Driver) -> None:
     if driver.kind == "asyncio":
         not_applicable("an event loop has one thread")
-    connection = driver.connect(check_same_thread=False, isolation_level=None)
+    # In Python 3.13, sqlite3 can give one cached statement to two threads.
+    settings = {"cached_statements": 0} if driver.kind == "sqlite3" else {}
+    connection = driver.connect(check_same_thread=False, isolation_level=None, **settings)
     connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 
     def work(number: int) -> int:

@@ -40,6 +40,8 @@ def test_the_pragma_reads_and_sets_the_timeout(driver: Driver) -> None:
     assert (cursor.description[0][0], cursor.fetchall()) == ("timeout", [(250,)])
     cases = {"= 60000": 60000, "= -5": 0, "(7)": 7, "= soon": 0, "= '12'": 12, "= 1.9": 1, "= 0x10": 16}
     for value, expected in (cases | {"= 99999999999": 0, "= +3": 3}).items():
+        if driver.kind == "sqlite3":  # for an invalid value, SQLite 3.40 sets 0, and 3.54 keeps the timeout
+            connection.execute("PRAGMA busy_timeout = 0")
         assert connection.execute(f"PRAGMA main.busy_timeout {value}").fetchall() == [(expected,)]
     connection.executescript("CREATE TABLE t(a); PRAGMA busy_timeout = 40; INSERT INTO t VALUES (1)")
     assert connection.execute("PRAGMA busy_timeout").fetchall() == [(40,)]

@@ -255,7 +255,7 @@ def test_batches_fit_into_a_request(shop: Any) -> None:
             self.text = "x" * size_bytes
 
     fields = [Field(), Field()]
-    assert shop.ops.bulk_batch_size(fields, [Row(10)]) == 499
+    assert shop.ops.bulk_batch_size(fields, [Row(10)]) == shop.features.max_query_params // len(fields)
     assert shop.ops.bulk_batch_size(fields, [Row(10), Row(50_000)]) == 5
     assert shop.ops.bulk_batch_size(fields, [Row(5_000_000)]) == 1
 

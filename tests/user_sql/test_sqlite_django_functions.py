@@ -135,7 +135,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: CollectingRunner) -> None
         ("SELECT django_datetime_cast_date('2026-01-01', 'Mars/North', 'UTC')", "'Mars/North'"),
         ("SELECT django_datetime_cast_date('2026-01-01', '../../etc/passwd', 'UTC')", "time zone"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'America', 'UTC')", "time zone"),
-        ("SELECT django_datetime_cast_date('2026-01-01', 'America+01', 'UTC')", "(): Is a dir"),
+        ("SELECT django_datetime_cast_date('2026-01-01', 'America+01', 'UTC')", "django_datetime_cast_date(): "),
         ("SELECT django_format_dtdelta('*', 'a', 1 << 40)", "only numbers"),
         ("SELECT django_format_dtdelta('*', 1 << 40, x'00')", "only numbers"),
         ("SELECT 'a' REGEXP '('", "missing )"),
@@ -149,6 +149,7 @@ def test_a_failing_function_fails_only_its_statement(ours: CollectingRunner, sql
     with pytest.raises(StatementError) as caught:
         ours.run(sql)
     assert reason in caught.value.message
+    assert "/zoneinfo" not in caught.value.message  # a path on the server
     assert ours.run("SELECT 1").rows == [(1,)]
 
 

@@ -419,6 +419,7 @@ def test_results_and_errors_match_sqlite3(database: Database, seed: int) -> None
         expected = oracle.run(sql, *runs)
         assert ours(database, sql, *runs) == expected, sql
         kinds.add(type(expected[0]))
+    oracle.connection.close()
     assert kinds == {int, list}
 
 
