@@ -35,6 +35,7 @@ def trusting_context(cafile: Path | str | None = None, *, cadata: str | None = N
     """Return a verifying client context that accepts the certificates of an ``Authority`` on every Python.
 
     Like many handmade certificates, they lack the key identifiers that Python 3.13 requires by default.
+    The product's ``verifying_context`` is not used, so that test clients stay independent of the code under test.
     """
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
