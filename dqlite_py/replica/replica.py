@@ -222,6 +222,15 @@ class Replica:
         """Whether this member has no databases until a snapshot arrives, because it is new or has discarded them."""
         return self._components.databases.discarded_for is not None or not self._applied.index
 
+    def why_cannot_serve(self) -> str:
+        """Return why clients' requests would wait or fail on this member now, or "" if they would not.
+
+        It is cheap and performs no I/O. During an election, every member has a reason.
+        """
+        if self.is_learner or self.awaits_snapshot:
+            return "it has not caught up"
+        return "" if self.leader_id else "it has no leader"
+
     @property
     def applied_index(self) -> int:
         """The last log index whose effect is visible to local readers."""
