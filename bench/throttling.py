@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 
 from bench.failures import CannotMeasure
-from bench.sql_peers import build_program
 from harness.cgroups import CpuCgroup, NoCgroup
+from harness.faults.syncs import slow_sync_program
 from harness.ledger import ResourceLedger
+from harness.preload import NoCompiler
 
 
 def cpu_limit_launcher(name: str, cores: float, ledger: ResourceLedger) -> list[str]:
@@ -23,5 +24,7 @@ def cpu_limit_launcher(name: str, cores: float, ledger: ResourceLedger) -> list[
 
 def slow_sync_launcher(delay_ms: float) -> list[str]:
     """Return the prefix that adds a delay to each sync of a command. Raises CannotMeasure without gcc."""
-    program = build_program("slow_sync", ["gcc", "-O2", "-pthread", "-o", "program", "slow_sync.c"], "gcc libc6-dev")
-    return [str(program), str(round(1000 * delay_ms))]
+    try:
+        return [slow_sync_program(), str(round(1000 * delay_ms))]
+    except NoCompiler as reason:
+        raise CannotMeasure(f"{reason}; install the Debian packages gcc and libc6-dev") from None

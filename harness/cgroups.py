@@ -35,6 +35,9 @@ class Cgroup:
         """The command prefix that runs a program in this cgroup."""
         return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.path / "cgroup.procs")]
 
+    def pids(self) -> set[int]:
+        return set(map(int, (self.path / "cgroup.procs").read_text().split()))
+
 
 class MemoryCgroup(Cgroup):
     """A cgroup below that of this process, limited to ``limit_bytes`` without swap. Raises NoCgroup."""
@@ -67,17 +70,26 @@ class MemoryCgroup(Cgroup):
 class CpuCgroup(Cgroup):
     """A cgroup that is limited to ``cores`` of CPU time. Raises NoCgroup."""
 
-    def __init__(self, name: str, cores: float, ledger: ResourceLedger) -> None:
-        quota_us = round(cores * CFS_PERIOD_US)
+    def __init__(self, name: str, cores: float, ledger: ResourceLedger, period_us: int = CFS_PERIOD_US) -> None:
+        quota_us = round(cores * period_us)
         try:
             super().__init__(*parent_cgroup(CGROUP_ROOT, OWN_CGROUPS.read_text()), name, ledger)
             if self.version == 1:
-                (self.path / "cpu.cfs_period_us").write_text(str(CFS_PERIOD_US))
+                (self.path / "cpu.cfs_period_us").write_text(str(period_us))
                 (self.path / "cpu.cfs_quota_us").write_text(str(quota_us))
             else:
-                (self.path / "cpu.max").write_text(f"{quota_us} {CFS_PERIOD_US}")
+                (self.path / "cpu.max").write_text(f"{quota_us} {period_us}")
         except OSError as error:
             raise NoCgroup(f"cannot limit the CPU time, which needs root and writable cgroups: {error}") from error
+
+    def throttled_periods(self) -> int:
+        """Return the number of periods in which the processes have reached the limit."""
+        return int(dict(line.split() for line in (self.path / "cpu.stat").read_text().splitlines())["nr_throttled"])
+
+    def current_cgroup_of(self, pid: int) -> Path:
+        """Return the cgroup of a process in this cgroup's hierarchy."""
+        controller = "cpu" if self.version == 1 else ""
+        return CGROUP_ROOT / controller / _paths_by_controller(Path(f"/proc/{pid}/cgroup").read_text())[controller]
 
 
 def parent_cgroup(root: Path, memberships: str) -> tuple[int, Path]:

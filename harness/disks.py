@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import tempfile
 from pathlib import Path
 
 from harness.ledger import ResourceLedger
@@ -12,6 +13,17 @@ from harness.processes import run
 def mount_disk(directory: Path, capacity_bytes: int, ledger: ResourceLedger) -> None:
     """Mount an empty file system on ``directory``. Raises RuntimeError."""
     _mount(directory, ledger, "-t", "tmpfs", "-o", f"size={capacity_bytes}", "harness")
+
+
+def mount_ext4(directory: Path, capacity_bytes: int, ledger: ResourceLedger) -> None:
+    """Mount an empty ext4 file system with few inodes and no reserve for root. Raises RuntimeError."""
+    with tempfile.NamedTemporaryFile(prefix="harness-disk-") as image:  # the loop device keeps it open
+        image.truncate(capacity_bytes)
+        done = run(["mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-N", "2048", image.name])
+        if done.returncode != 0:
+            raise RuntimeError(f"cannot create a file system for {directory}: {done.stderr.strip()}")
+        _mount(directory, ledger, "-o", "loop", image.name)
+    (directory / "lost+found").rmdir()
 
 
 def bind(source: Path, directory: Path, ledger: ResourceLedger) -> None:

@@ -111,6 +111,9 @@ def _why_no_user_namespaces() -> str:
 ETCD: Final = real_etcd(OLDER_ETCD, build=False)
 ROOT_USER: Final = Requirement("root", lambda: "" if os.geteuid() == 0 else "run as root")
 MOUNTS: Final = Requirement("mounts", _why_no_mounts)
+LOOP_DEVICES: Final = Requirement(
+    "loop-devices", lambda: "" if _succeeds("losetup", "--find") else "run as root, with /dev/loop-control"
+)
 USER_NAMESPACES: Final = Requirement("user-namespaces", _why_no_user_namespaces)
 NETWORK_NAMESPACES: Final = Requirement("network-namespaces", why_namespaces_unavailable)
 TUN_DEVICE: Final = Requirement("tun-device", why_no_slow_links)
