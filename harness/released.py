@@ -24,8 +24,9 @@ FOURTH = "be77d7d3"  # data format 3: read replicas
 FIFTH = "3cdae956"  # data format 3: peer protocol 8
 COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH)  # their data, backups and drivers work with the checkout
 PREVIOUS = COMMITS[-1]
-OLDEST_PEER = THIRD  # the oldest release that can form a cluster with the checkout
-OLDER = (FIRST, SECOND)  # they cannot form a cluster with the checkout
+OLDEST_PEER = FIFTH  # the oldest release that can form a cluster with the checkout
+OLDER = (FIRST, SECOND, THIRD, FOURTH)  # they cannot form a cluster with the checkout
+EARLIEST = (FIRST, SECOND)  # their servers lack requests that the driver of the checkout sends
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
 

@@ -211,7 +211,6 @@ def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
             available_bytes=report.available_bytes,
             sql_floor_bytes=report.floors.sql_bytes,
             keys_floor_bytes=report.floors.keys_bytes,
-            needs_second_copy=replica.stats.needs_second_copy(member_id),
         )
         for member_id, report in replica.space_reports().items()
     ]

@@ -129,7 +129,7 @@ class ClusterRecipients:
         except (OutcomeUnknown, RequestRefused) as error:
             if not (isinstance(error, PeerFailed) and error.is_unknown_call):
                 return
-            reported = {}  # the member makes no backups, or runs a release before 0.4.0
+            reported = {}  # the member makes no backups
         self._responded.add(member_id)
         self._disconnects[member_id] = disconnects
         for silent in reported.keys() & (self._other_servers() - self._responded):

@@ -162,7 +162,6 @@ def _decide_known_member(member: Member) -> ReadmitUnstartedMember | RejectJoin:
 # --- joining through the client port --------------------------------------------------------------
 
 ADMIT_PEER_CALL = "cluster.admit"
-# A call of its own, so that a leader of 0.3.0 refuses it instead of adding a future voter.
 ADMIT_READ_REPLICA_PEER_CALL = "cluster.admit-read-replica"
 ADMIT_TIMEOUT_S = 10.0
 # Errors that block a membership change only temporarily. Any other error needs an operator.
@@ -280,21 +279,17 @@ class JoinService:
         try:
             data = await self._replica.call_leader(method, payload, ADMIT_TIMEOUT_S)
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
-            if request.is_read_replica and isinstance(error, errors.PeerFailed) and error.is_unknown_call:
-                return self._rejection(join_protocol.READ_REPLICAS_UNSUPPORTED, retry=False)
             if isinstance(error, errors.OutcomeUnknown):
                 # A retry is safe, because admission is idempotent.
                 return self._rejection(f"no response from the leader: {error}", retry=True)
             transient = TRANSIENT_ERRORS.get(type(error))
             return self._rejection(transient or str(error), retry=transient is not None)
-        # A leader of 0.3.0 appends a flag if its refusal is temporary.
-        member_id, members, refusal, *retry = msgpack.unpackb(data)
+        member_id, members, refusal = msgpack.unpackb(data)
         return JoinResponse(
             self._replica.cluster_id,
             member_id,
             tuple(unpack_member(member) for member in members),
             refusal,
-            bool(retry),
         )
 
     async def admit_as_replacement(self, request: JoinRequest) -> JoinResponse:

@@ -434,7 +434,6 @@ class ClusterBootstrap:
         for name in via_servers:
             try:
                 reply = await self._probe_any_url(urls[name], ADMISSION_REQUEST, ADMISSION_TIMEOUT_S)
-                # The ordinary request comes first, because members of 0.3.0 know no other.
                 if self._replaces_lost_member and reply[::2] == ["refused", False]:
                     reply = await self._probe_any_url(urls[name], REPLACEMENT_REQUEST, ADMISSION_TIMEOUT_S)
                 match reply:

@@ -81,7 +81,9 @@ def _load(
     sources.notices += _wrong_role_notices(sources, is_witness=values["witness"])
     sources.notices += _wildcard_notices(values)
     if (window := sources.find("downgrade-window")) is not None:
-        reason = "a rollback to 0.3.0 is always possible, and one to an older release is not (see docs/upgrading.md)"
+        reason = (
+            "the previous release has the same data format, so a rollback is always possible (see docs/upgrading.md)"
+        )
         sources.notices.append(IneffectiveSettingNotice(window.source, reason))
     values.update(_advertised_urls(values))
     values["token"] = _token(values)

@@ -83,7 +83,7 @@ _HAS_CALLER_FLAG = 0x80  # set in the first byte of a forwarded command
 # Auth revision, then the length of the user name that follows.
 _CALLER_HEADER = struct.Struct(">qI")
 # Precedes the forwarded request of a ``PrevKvCommand``. It is protobuf's field 2047, which
-# no request has, so a leader of version 0.3.0 ignores it and returns all previous values.
+# no request has.
 _MAY_OMIT_PREV_KVS_FIELD = b"\xf8\x7f\x01"
 
 

@@ -559,7 +559,7 @@ class CorruptionChecker:
         logger.error("corruption check found a read replica with different data", extra=fields)
         try:
             await self._replica.call_member(member_id, method, b"", CALL_TIMEOUT_S)
-        except errors.DqliteError as failure:  # 0.4.0 lacks these calls
+        except errors.DqliteError as failure:
             logger.warning("the read replica did not acknowledge the result", extra=fields | {"reason": str(failure)})
 
     async def _serve_repair(self, _payload: bytes) -> bytes:

@@ -556,8 +556,6 @@ class LeaseService:
             return response.SerializeToString()
         response.TTL = int(remaining[0])
         response.grantedTTL = remaining[1]
-        if request.keys:  # only members of version 0.3.0 and older request them
-            response.keys.extend(await self._attached_keys(request.ID))
         return response.SerializeToString()
 
     async def _attached_keys(self, lease: int) -> list[bytes]:

@@ -34,18 +34,15 @@ class VersionRange:
     highest: int
 
 
-SUPPORTED_VERSIONS = VersionRange(7, 8)
+SUPPORTED_VERSIONS = VersionRange(8, 8)
 """The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
-CALL_DEADLINE_VERSION: Final = 8
-"""The first version in which a call carries the time for which its caller still waits."""
-
-PREVIOUS_RELEASE: Final = "0.3.0"
+PREVIOUS_RELEASE: Final = "0.5.0"
 """The oldest release that can form a cluster with this one."""
 
 UPGRADE_ADVICE: Final = (
-    f"upgrade all members to {PREVIOUS_RELEASE} first, or stop all members and upgrade them together "
-    "(see docs/upgrading.md)"
+    f"upgrade all members to {PREVIOUS_RELEASE} first (from 0.1.0 or 0.2.0, through 0.3.0), "
+    "or stop all members and upgrade them together (see docs/older-releases.md)"
 )
 
 CANCEL_METHOD = "call.cancel"

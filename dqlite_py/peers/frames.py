@@ -44,7 +44,7 @@ class FrameKind(IntEnum):
     """The first element of every frame after the handshake. Numbers are never reused."""
 
     MESSAGE = 0  # [0, Raft message fields ...]
-    CALL = 1  # [1, call id, method, payload, seconds left (since version 8)]
+    CALL = 1  # [1, call id, method, payload, seconds left (absent in a cancellation)]
     REPLY = 2  # [2, call id, payload]
     FAILURE = 3  # [3, call id, [error class, [field values]]]
     PING = 4  # [4]

@@ -164,7 +164,7 @@ class Handshaker:
         hello = self._hello_frame(to_id, ConnectionEpoch(bytes(INCARNATION_BYTES), 0), "")
         version, _, _ = await self._request_challenge(stream, hello)
         await self._require_supported(stream, to_id, version)
-        # A member of 0.3.0 expects a proof, and logs this reason instead of a broken connection.
+        # The member would otherwise see a broken connection in place of the proof.
         await send_rejection(stream, AuthenticationFailed(detail="a joining server only checked the version"))
 
     async def _request_challenge(self, stream: Stream, hello: bytes) -> tuple[int, bytes, bytes]:

@@ -20,7 +20,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CALL_DEADLINE_VERSION, CANCEL_METHOD, PeerInfo
+from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -179,7 +179,6 @@ class OutboundPeer:
         self._queue = SendQueue(limits, env.counters, member_id, env.batcher)
         # Each with its method, payload and deadline. The encoding depends on the coming handshake.
         self._held_calls: list[tuple[PendingCall, str, bytes, float]] = []
-        self._sends_time_left = False  # on the current connection
         self._held_call_bytes = 0
         self._attempt = 0
         self._next_address_index = 0
@@ -286,10 +285,7 @@ class OutboundPeer:
 
     def _send_call(self, call: PendingCall, method: str, payload: bytes, left_s: float) -> bool:
         """Queue a call on the established connection; return False if the queue is full."""
-        content = [1, call.call_id, method, payload]  # FrameKind.CALL
-        if self._sends_time_left:
-            content.append(float(left_s))
-        call.sent = self._queue.put(encode_frame(content))
+        call.sent = self._queue.put(encode_frame([1, call.call_id, method, payload, float(left_s)]))  # FrameKind.CALL
         return call.sent
 
     def discard_call(self, call: PendingCall) -> None:
@@ -360,7 +356,6 @@ class OutboundPeer:
             if result.is_dialer_removed:
                 self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("the peer reports that this member has been removed")
-            self._sends_time_left = result.peer_info.protocol_version >= CALL_DEADLINE_VERSION
             self._on_handshake(self.member_id, result.peer_info)
         except BaseException:
             stream.close()

@@ -204,11 +204,6 @@ class PeerTransport:
         """Return each member's ``PeerInfo`` from its last handshake, even if it is offline now."""
         return dict(self._peer_infos)
 
-    def protocol_version_with(self, member_id: int) -> int:
-        """Return the protocol version of the last handshake with a member, or the lowest one if there was none."""
-        peer_info = self._peer_infos.get(member_id)
-        return self._identity.versions.lowest if peer_info is None else peer_info.protocol_version
-
     def too_old_peers(self) -> frozenset[int]:
         """Return the ids of the peers that the latest handshake rejected, because their release is too old."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.is_too_old)

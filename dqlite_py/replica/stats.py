@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dqlite_py.peers.contract import PeerCounters
 from dqlite_py.replica.assembly import ReplicaComponents
-from dqlite_py.replica.copy.snapshot_format import SNAPSHOT_OFFER_PROTOCOL
 
 
 class ReplicaStats:
@@ -61,11 +60,6 @@ class ReplicaStats:
     def disconnects(self, member_id: int) -> int:
         """Return how many of this member's connections to a peer have ended."""
         return self._components.transport.counters.peers[member_id].disconnects
-
-    def needs_second_copy(self, member_id: int) -> bool:
-        """Return whether a peer is known to run a release that copies its databases for every snapshot."""
-        peer_info = self._components.transport.peer_infos().get(member_id)
-        return peer_info is not None and peer_info.protocol_version < SNAPSHOT_OFFER_PROTOCOL
 
     def peer_counters(self) -> dict[int, PeerCounters]:
         """Return the transport's counters for each current peer, by member id."""

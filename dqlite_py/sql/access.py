@@ -21,8 +21,6 @@ from dqlite_py.errors import RequestTimeout, ServerStopped
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
-# Members of 0.3.0 append this to the name of a call that carries a client's connection state.
-CONNECTION_STATE_SUFFIX = ".as_connection"
 APPLIED_INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
 # Every released driver sends it to connect and to learn the version.
 CONNECTION_PROBE_SQL = "SELECT 1"

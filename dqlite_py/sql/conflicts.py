@@ -6,10 +6,9 @@ the moment when its leadership began.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.versions import index_of
 from dqlite_py.user_sql.table_access import NO_TABLES, TableSet, tables_overlap
 
@@ -20,16 +19,6 @@ def decode_tables_read(read: pb.Read) -> TableSet:
     An empty report yields None, which stands for all tables.
     """
     return frozenset(read.tables) or None
-
-
-def widen_reads_in_mixed_cluster(reads: Sequence[pb.Read], replica: Replica) -> None:
-    """Turn ``reads`` into reads of all tables if a member of 0.3.0 may have reported them.
-
-    That release omits the tables that a query uses only through USING or NATURAL JOIN.
-    """
-    if reads and any(release.partition("+")[0] == "0.3.0" for release in replica.member_versions().values()):
-        for read in reads:
-            read.ClearField("tables")
 
 
 class TableWriteHistory:

@@ -26,7 +26,6 @@ from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import may_read, monitor_write_permission, require_write_permission
 from dqlite_py.sql.admission import AdmissionTicket, ResultMemory, SqlAdmission
 from dqlite_py.sql.client_liveness import PollWhileWaiting
-from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, whole_request_error
 from dqlite_py.sql.vacuum import is_vacuum, vacuum_in_steps
@@ -143,7 +142,6 @@ class LeaderWrites:
         if state.enabled:
             require_write_permission(state, caller, database)
             sees_rows, user = may_read(state, caller, database), idempotency.owner_name_for_records(state, caller)
-        widen_reads_in_mixed_cluster(request.reads, self.replica)
         change_log_bytes = _requested_change_log_bytes(request.statements)
         ticket = self.admission.admit(caller, database, size_bytes)  # no later step may raise
         tenant, key = ticket.tenant, (caller, database, sees_rows)

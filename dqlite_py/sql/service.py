@@ -24,7 +24,6 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
-    CONNECTION_STATE_SUFFIX,
     ReadFreshness,
     encode_write_reply,
     may_read,
@@ -122,7 +121,6 @@ class SqlService:
         )
         replica.databases.interrupt_writes = self._writes.interrupt_all
         replica.register_call(EXECUTE_CALL, self._serve_execute)
-        replica.register_call(EXECUTE_CALL + CONNECTION_STATE_SUFFIX, self._serve_execute)
         replica.register_call(INTERRUPT_CALL, self._serve_interrupt)
         replica.register_call(READ_CALL, self._serve_read)
 

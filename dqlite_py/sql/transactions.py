@@ -27,7 +27,6 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_lock import InteractiveTransaction
 from dqlite_py.sql import early_reads, idempotency, values
 from dqlite_py.sql.access import (
-    CONNECTION_STATE_SUFFIX,
     encode_write_reply,
     may_read,
     monitor_write_permission,
@@ -37,7 +36,6 @@ from dqlite_py.sql.access import (
 from dqlite_py.sql.admission import SqlAdmission, tenant_of
 from dqlite_py.sql.callbacks import UNEXPECTED_RESULT_ERROR, CallingStatement
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
-from dqlite_py.sql.conflicts import widen_reads_in_mixed_cluster
 from dqlite_py.sql.large_values import LargeValues
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import (
@@ -209,7 +207,6 @@ class LeaderTransactions:
         self.liveness_poller = PollWhileWaiting(self._end_abandoned)
         replica.add_leadership_listener(self._replay_priority)
         replica.register_call(TRANSACTION_BEGIN_CALL, self._serve_begin)
-        replica.register_call(TRANSACTION_BEGIN_CALL + CONNECTION_STATE_SUFFIX, self._serve_begin)
         replica.register_call(TRANSACTION_STEP_CALL, self._serve_step)
 
     async def _end_abandoned(self) -> None:
@@ -339,7 +336,6 @@ class LeaderTransactions:
             user=user,
         )
         assert isinstance(writer.machine, SqlMachine)
-        widen_reads_in_mixed_cluster(begin.reads, self._replica)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
         response = pb.TransactResponse(version=version, open=True, reads_hold=holds)
         temporaries.add_to_response(response)

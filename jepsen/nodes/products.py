@@ -18,7 +18,13 @@ WITH_WITNESS = "dqlite-witness"
 RELEASE = "dqlite-released"
 THIRD_RELEASE = "dqlite-0.3.0"
 FOURTH_RELEASE = "dqlite-0.4.0"
-RELEASE_COMMITS = {RELEASE: released.SECOND, THIRD_RELEASE: released.THIRD, FOURTH_RELEASE: released.FOURTH}
+FIFTH_RELEASE = "dqlite-0.5.0"
+RELEASE_COMMITS = {
+    RELEASE: released.SECOND,
+    THIRD_RELEASE: released.THIRD,
+    FOURTH_RELEASE: released.FOURTH,
+    FIFTH_RELEASE: released.FIFTH,
+}
 """The releases that show whether a checker finds a known defect."""
 PRODUCT_NAMES = ("dqlite", WITH_WITNESS, *RELEASE_COMMITS, Etcd.name, DebianEtcd.name)
 SERVER_OPTIONS = Options(heartbeat_ms=100, election_ms=1000, snapshot_count=10_000)

@@ -21,7 +21,6 @@ from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
 from dqlite_py.cli.main import main
 from dqlite_py.errors import PeerFailed, PeerUnreachable, RequestTimeout
-from harness import released
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
@@ -315,18 +314,18 @@ def test_a_rolling_restart_turns_encryption_on_and_off(tmp_path: Path, capsys: C
 def test_members_inherit_recipients_beside_a_member_of_the_last_release(tmp_path: Path, capsys: Capture) -> None:
     with Cluster(options=Options(extra=("--snapshot-changes=500ms",))) as cluster:
         heir, old, source = cluster.members
-        runs_as(cluster, old, released_server(released.THIRD))
+        runs_as(cluster, old, released_server())
         for member in cluster.members:
             member.command.append(f"--snapshot-dir={tmp_path / member.name}")
         source.command.append(f"--snapshot-recipients={pyrage.x25519.Identity.generate().to_public()}")
         cluster.start()
         eventually(lambda: archives_encrypted(heir, tmp_path / heir.name), "encrypted backups")
-        assert not archives_encrypted(old, tmp_path / old.name)
+        eventually(lambda: archives_encrypted(old, tmp_path / old.name), "encrypted backups of the release")
         code, findings = status(capsys, source, "--cluster")
-        assert (code, f"--snapshot-recipients on {old.name}" in findings) == (1, True)
+        assert (code, "--snapshot-recipients" in findings, old.name in findings) == (1, True, True)
         assert b"backup.recipients" not in old.log()
 
         assert heir.terminate() == 0
-        runs_as(cluster, heir, released_server(released.THIRD))
-        heir.start()  # a rollback ignores the file of inherited recipients
+        runs_as(cluster, heir, released_server())
+        heir.start()
         assert heir.client.get(b"key") == b"secret"

@@ -21,6 +21,7 @@ from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
+from harness.released import FOURTH
 from tests.kit.clients.users import UserClient, enable_auth_with_users
 from tests.kit.fakes.single_etcd import op_put
 from tests.kit.requirements import MOUNTS
@@ -215,10 +216,10 @@ def test_users_see_only_their_keys_and_only_root_reclaims(server: ServerProcess,
     cli(server, "reclaim", "--wait=0", "--user=root:secret")
 
 
-def test_the_previous_release_is_reclaimed_and_reported_from_a_snapshot(
+def test_a_release_without_usage_reports_is_reclaimed_and_reported_from_a_snapshot(
     server: ServerProcess, cli: Command, tmp_path: Path
 ) -> None:
-    with Cluster(released_server(), size=1, options=OPTIONS) as cluster:
+    with Cluster(released_server(FOURTH), size=1, options=OPTIONS) as cluster:
         (old,) = cluster.start().members
         write_history(old)
         fill(old, 1)

@@ -16,7 +16,7 @@ from sqlalchemy import create_engine
 import dqlite_py
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
-from harness.released import OLDER
+from harness.released import EARLIEST
 from tests.client.programs.generator import COMMIT, Step, run_step
 from tests.kit.clients.sql_drivers import Opener
 
@@ -196,7 +196,7 @@ def test_the_sqlite_scheme_runs_the_replacement_of_a_built_in(url: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", EARLIEST)
 def test_a_released_server_does_not_run_a_replaced_built_in(commit: str) -> None:
     with Cluster(released_server(commit), size=1) as cluster, ExitStack() as stack:
         url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"

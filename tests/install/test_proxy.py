@@ -161,14 +161,14 @@ def test_the_proxy_serves_through_stops_crashes_and_hangs_of_its_member(seed: in
 @pytest.mark.parametrize("is_rollback", [False, True])
 def test_a_running_proxy_follows_a_member_of_another_release(is_rollback: bool, tmp_path: Path) -> None:
     program = tmp_path / "program"
-    program.symlink_to(REPOSITORY if is_rollback else released.source(released.FOURTH))
+    program.symlink_to(REPOSITORY if is_rollback else released.source(released.PREVIOUS))
     with machines(tmp_path, 2) as (first, second):
         install([first])
         with proxy_of(first, program) as proxy:
             if is_rollback:
                 program.unlink()
-                program.symlink_to(released.source(released.FOURTH))
-                first.runs_as(released_server(released.FOURTH))
+                program.symlink_to(released.source(released.PREVIOUS))
+                first.runs_as(released_server(released.PREVIOUS))
                 first.restart()
             assert proxy.serves()
             assert second.provision(f"--server={first.url}") is None

@@ -33,7 +33,7 @@ from tests.install.k3s_objects import (
 )
 from tests.install.k3s_page import HEALTH, find_leader, members, type_block
 from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, watch, without_download
-from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, install_deb, package_of_checkout
+from tests.install.packages import PACKAGE_TOOLS, copy_package, deb_of_checkout, install_deb, package_of_checkout
 from tests.install.recovery_pages import SNAPSHOT, follow
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
 from tests.kit.requirements import program
@@ -329,6 +329,18 @@ def install_release(cluster: Cluster, commit: str) -> None:
             install_k3s(machine)
 
 
+def upgrade_together(cluster: Cluster) -> None:
+    """Stop all members, install the package, and start them again."""
+    for machine in cluster.machines:
+        machine.check_output("systemctl stop dqlite-py")
+    for machine in cluster.machines:
+        copy_package(machine, cluster.package)
+        machine.check_output("dpkg --install /var/tmp/dqlite-py_*.deb && systemctl start --no-block dqlite-py")
+    assert_cluster_recovered(cluster.machines)
+    for machine in cluster.machines:
+        wait_for_k3s(machine)
+
+
 def assert_settings_are_kept(cluster: Cluster) -> None:
     assert listed_addresses(cluster.machines[0]) == {"n1": {"10.0.0.1"}, "n2": {"10.0.0.2"}, "n3": {SECOND_ADDRESS}}
     for machine in cluster.machines:
@@ -336,7 +348,9 @@ def assert_settings_are_kept(cluster: Cluster) -> None:
         assert set(OWN_FLAGS) <= set(arguments.split("\0"))
 
 
-@pytest.mark.parametrize(("version", "commit"), [("0.3.0", released.THIRD), ("0.4.0", released.FOURTH)])
+@pytest.mark.parametrize(
+    ("version", "commit"), [("0.3.0", released.THIRD), ("0.4.0", released.FOURTH), ("0.5.0", released.FIFTH)]
+)
 def test_a_released_cluster_is_upgraded_in_place(tmp_path: Path, may_build: bool, version: str, commit: str) -> None:
     k3s = k3s_program(build=may_build)
     with booted(3, tmp_path) as machines:
@@ -346,7 +360,10 @@ def test_a_released_cluster_is_upgraded_in_place(tmp_path: Path, may_build: bool
         assert {found.partition("+")[0] for found in cluster.versions()} == {version}
         k3s_token = (machines[0].path / K3S_DATA / "token").read_text()
 
-        install_package(cluster, cluster.package)
+        if commit in released.OLDER:
+            upgrade_together(cluster)
+        else:
+            install_package(cluster, cluster.package)
         assert {found.partition("+")[0] for found in cluster.versions()} == {PRODUCT_VERSION.partition("+")[0]}
         assert_settings_are_kept(cluster)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.installer.flags import read_flags
-from harness.released import PREVIOUS, SECOND, THIRD
+from harness.released import COMMITS
 from harness.systemd.machine import INSTALL, SystemdMachine, booted
 from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import LONE
@@ -148,7 +148,7 @@ def test_an_installation_on_a_full_disk_names_the_cause_and_can_be_repeated(mach
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.parametrize("upgrade", [INSTALL, "dqlite-py service upgrade --all"], ids=["script", "command"])
-@pytest.mark.parametrize("release", [SECOND, THIRD, PREVIOUS])
+@pytest.mark.parametrize("release", COMMITS[1:])
 def test_a_released_service_is_upgraded_in_place(machine: SystemdMachine, release: str, upgrade: str) -> None:
     machine.link_program()
     use_released_program(machine, release)

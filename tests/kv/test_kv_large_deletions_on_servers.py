@@ -13,13 +13,11 @@ import pytest
 
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness.etcd_client import RpcFailed
 from harness.memory import peak_bytes, reset_peak
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster, ServerProcess
 from harness.products import Options
 from harness.recovery import snapshot
-from harness.released import THIRD
 from tests.backup.archives import manifest_of, rewind_to, wait_recoverable
 from tests.kit.fakes.single_etcd import op_delete, op_put
 
@@ -136,14 +134,12 @@ def test_a_large_deletion_survives_a_kill_and_is_replayed_from_the_archive(tmp_p
 
 
 @pytest.mark.long
-def test_members_of_the_previous_release_apply_a_large_deletion_but_refuse_it_as_leader() -> None:
-    with Cluster(released_server(THIRD)) as cluster:
+def test_members_of_the_previous_release_apply_a_large_deletion() -> None:
+    with Cluster(released_server()) as cluster:
         old, upgraded, other = cluster.members
         runs_as(cluster, upgraded, CURRENT_SERVER)
         cluster.start().move_leader_to(old)
         LONG_KEYS.put(old)
-        with pytest.raises(RpcFailed, match="etcdserver: request is too large"):
-            delete(upgraded, "prev_kv")
         first_key, value = next(LONG_KEYS.in_order())
         assert upgraded.client.delete(first_key, prev_kv=True).prev_kvs[0].value == value
         upgraded.client.put(first_key, value, lease=LEASE)
@@ -153,7 +149,7 @@ def test_members_of_the_previous_release_apply_a_large_deletion_but_refuse_it_as
             revision = delete(upgraded, "revoke").header.revision
             LONG_KEYS.assert_deleted(stream, revision)
         upgraded.kill()  # the older release replays the parts from the log
-        runs_as(cluster, upgraded, released_server(THIRD))
+        runs_as(cluster, upgraded, released_server())
         upgraded.start()
         upgraded.client.wait_connected()
         assert_empty_and_identical(cluster)

@@ -124,9 +124,8 @@ def test_status_names_a_damaged_read_replica_while_the_voter_accepts_writes(
         replica.start(wait=False)
         eventually(is_reported, "a finding", 60.0)
         voter.client.put(b"k", b"v")
-        if not is_previous_release:
-            assert replica.wait_exit() == 1
-            assert b"docs/read-replicas.md" in replica.log()
+        assert replica.wait_exit() == 1
+        assert b"docs/read-replicas.md" in replica.log()
 
 
 def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared: Cluster) -> None:

@@ -154,8 +154,6 @@ def previous_release(cluster, _rng):
     old.start(wait=False)
     _assert_same_rows(cluster.members)
     _leave_free(old, 90 * MIB)
-    eventually(lambda: "n3 has no room" in _command(new, "status", "--cluster").stderr, "a warning", _TIMEOUT_S)
-    _leave_free(old, 500 * MIB)
     cluster.move_leader_to(old)
     new.terminate()
     _load(old, 4)

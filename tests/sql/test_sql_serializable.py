@@ -7,13 +7,12 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY, patch
+from unittest.mock import ANY
 
 import pytest
 
 from dqlite_py.errors import DqliteError, RequestRefused
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.replica import Replica
 from dqlite_py.sqlite.statement_errors import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
@@ -103,21 +102,6 @@ def test_partial_effects_of_a_failed_statement_count_as_writes(tmp_path: Path, f
         response = await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_e])
         assert response.error.code == SQLITE_BUSY_SNAPSHOT
         assert not (await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_f])).error.code
-
-    play_sql(tmp_path, scene)
-
-
-def test_read_sets_count_as_all_tables_while_a_member_runs_the_previous_release(tmp_path: Path) -> None:
-    async def scene(cluster: SimCluster) -> None:
-        leader = leader_of(cluster)
-        await execute(leader, *SCHEMA)
-        _, of_a = await read(leader, "SELECT list FROM a", consistency=pb.LOCAL)
-        assert not (await execute(leader, "UPDATE b SET list = 1", reads=[of_a])).error.code
-        with patch.object(Replica, "member_versions", return_value={1: "0.3.0+gcb7bb6f"}):
-            assert (await execute(leader, "UPDATE b SET list = 2", reads=[of_a])).error.code == SQLITE_BUSY_SNAPSHOT
-            talk = SimTransaction(leader)
-            assert not (await talk.begin(reads=[of_a])).reads_hold
-            await talk.give_up()
 
     play_sql(tmp_path, scene)
 

@@ -12,7 +12,6 @@ import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, eventually
 from harness.products import Product
-from harness.released import OLDEST_PEER, PREVIOUS
 from tests.backup.background_load import run_repeatedly
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.workload import Writers, assert_same_hash, assert_writes_durable
@@ -31,9 +30,9 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
     return number
 
 
-@pytest.mark.parametrize("commit", [pytest.param(PREVIOUS, marks=pytest.mark.core), OLDEST_PEER])
-def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(commit: str) -> None:
-    released = released_server(commit)
+@pytest.mark.core
+def test_a_rolling_upgrade_and_one_downgrade_lose_no_write() -> None:
+    released = released_server()
     upgrade_while_writing(released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)])
 
 

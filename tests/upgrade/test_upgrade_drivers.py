@@ -16,7 +16,7 @@ import dqlite_py
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
-from harness.released import COMMITS, FIRST, OLDER
+from harness.released import COMMITS, EARLIEST, FIRST
 from tests.upgrade import driver_program, session_program
 
 pytestmark = pytest.mark.process
@@ -80,7 +80,7 @@ def test_todays_driver_works_with_a_released_server() -> None:
         assert_program_works(REPOSITORY, cluster.start().members[0], "app")
 
 
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", EARLIEST)
 def test_todays_driver_reports_a_request_that_an_older_server_does_not_support(commit: str) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"

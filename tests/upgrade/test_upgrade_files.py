@@ -19,7 +19,7 @@ from harness.etcd_client import CHANNEL_OPTIONS
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
 from harness.products import Options, Product
-from harness.released import COMMITS, FOURTH, PREVIOUS, SECOND, THIRD
+from harness.released import COMMITS, PREVIOUS
 from tests.backup.archives import moment_between_writes, wait_archived
 from tests.kit.check import check
 from tests.kit.clients.sql_client import SqlClient
@@ -143,7 +143,7 @@ def test_an_etcd_snapshot_of_a_release_restores_a_cluster(tmp_path: Path, commit
         assert keyspace_of(cluster.start().members[0]) == written
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
+@pytest.mark.parametrize("commit", COMMITS[1:])
 def test_snapshots_and_archived_changes_of_a_release_are_restored(tmp_path: Path, commit: str) -> None:
     folder, rewound = tmp_path / "backup", tmp_path / "rewound.zip"
     options = Options(extra=("--snapshot-changes=200ms", f"--snapshot-dir={folder}"))
@@ -179,7 +179,7 @@ def test_snapshots_and_archived_changes_of_a_release_are_restored(tmp_path: Path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
+@pytest.mark.parametrize("commit", COMMITS[1:])
 @pytest.mark.parametrize("written_today", [False, True])
 def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
     tmp_path: Path, written_today: bool, commit: str
@@ -197,7 +197,7 @@ def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
         assert content_of(cluster.start().members[0]) == written
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
+@pytest.mark.parametrize("commit", COMMITS[1:])
 def test_a_feed_of_a_release_resumes_after_the_upgrade(commit: str) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         (member,) = cluster.start().members

@@ -1,4 +1,4 @@
-"""Releases before 0.3.0 form no cluster with the checkout, and both upgrade paths work."""
+"""Releases before 0.5.0 form no cluster with the checkout, and both upgrade paths work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_
 from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually
 from harness.products import READY_TEXT, Options
 from harness.recovery import reset
-from harness.released import FIRST, OLDER, OLDEST_PEER, SECOND
+from harness.released import EARLIEST, FIRST, FOURTH, OLDER, OLDEST_PEER, SECOND, THIRD
 from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SqlClient
@@ -27,6 +27,7 @@ pytestmark = pytest.mark.process
 
 Capture = pytest.CaptureFixture[str]
 ADVICE = UPGRADE_ADVICE.encode()
+RELEASES = [one if one in (FIRST, FOURTH) else pytest.param(one, marks=pytest.mark.long) for one in OLDER]
 CATCH_UP_ENTRIES = 20
 SHORT_LOG = Options(extra=(*QUICK.extra, "--snapshot-count=20", f"--snapshot-catchup-entries={CATCH_UP_ENTRIES}"))
 
@@ -75,7 +76,7 @@ def test_the_oldest_compatible_release_is_the_one_that_messages_name() -> None:
 
 
 # --- the two upgrade paths ------------------------------------------------------------------------
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_members_with_unequal_logs_are_stopped_and_upgraded_together(commit: str) -> None:
     with Cluster(released_server(commit), options=SHORT_LOG) as cluster:
         ahead, behind, far_behind = cluster.start().members
@@ -100,14 +101,14 @@ def test_members_with_unequal_logs_are_stopped_and_upgraded_together(commit: str
         assert_complete(cluster, 68)
 
 
-@pytest.mark.parametrize("commit", [pytest.param(FIRST, marks=pytest.mark.long), SECOND])
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_rolling_upgrade_passes_through_the_oldest_compatible_release(commit: str) -> None:
-    """That release still logs the older format, because its downgrade window is open."""
+    stages = (THIRD, OLDEST_PEER) if commit in EARLIEST else (OLDEST_PEER,)
     with Cluster(released_server(commit), options=QUICK) as cluster:
         write_everything(cluster.start().members[0])
         steps = [
             (member, product)
-            for product in (released_server(OLDEST_PEER), CURRENT_SERVER)
+            for product in (*map(released_server, stages), CURRENT_SERVER)
             for member in cluster.members
         ]
         for number, (member, product) in enumerate(steps):
@@ -135,7 +136,7 @@ def test_a_witness_is_upgraded_together_with_its_servers() -> None:
 
 
 # --- refusals -------------------------------------------------------------------------------------
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_an_older_server_that_joins_is_refused_and_removed(commit: str) -> None:
     with Cluster(CURRENT_SERVER, 2) as cluster:
         founder, joiner = cluster.members
@@ -149,7 +150,7 @@ def test_an_older_server_that_joins_is_refused_and_removed(commit: str) -> None:
         founder.client.put(b"key", b"v")
 
 
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_current_server_does_not_join_an_older_cluster(commit: str) -> None:
     with Cluster(released_server(commit), 2) as cluster:
         founder, joiner = cluster.members
@@ -158,7 +159,8 @@ def test_a_current_server_does_not_join_an_older_cluster(commit: str) -> None:
         joiner.start(wait=False)
         assert joiner.wait_exit(START_TIMEOUT_S) == 1
         assert ADVICE in joiner.log()
-        founder.wait_log(ADVICE)
+        if commit != FOURTH:  # it does not log a query of its version
+            founder.wait_log(ADVICE)
         listed = ",".join(f"{one.name}=http://127.0.0.1:{one.address.peer_port}" for one in cluster.members)
         command = [word for word in joiner.command if not word.startswith("--server=")]
         joiner.start(wait=False, command=[*command, f"--initial-cluster={listed}", "--initial-cluster-state=existing"])
@@ -166,7 +168,7 @@ def test_a_current_server_does_not_join_an_older_cluster(commit: str) -> None:
         assert member_names(founder) == [founder.name]
 
 
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_member_that_is_upgraded_alone_is_refused_and_can_go_back(commit: str, capsys: Capture) -> None:
     with Cluster(released_server(commit), options=QUICK) as cluster:
         old, _, early = cluster.start().members
@@ -183,7 +185,7 @@ def test_a_member_that_is_upgraded_alone_is_refused_and_can_go_back(commit: str,
         assert_complete(cluster, 3)
 
 
-@pytest.mark.parametrize("commit", [pytest.param(FIRST, marks=pytest.mark.long), SECOND])
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_reset_does_not_ignore_a_running_member_of_an_older_release(commit: str) -> None:
     with Cluster(released_server(commit), 2) as cluster:
         old, early = cluster.start().members
@@ -195,7 +197,7 @@ def test_a_reset_does_not_ignore_a_running_member_of_an_older_release(commit: st
         assert UPGRADE_ADVICE in printed
 
 
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_member_that_missed_the_upgrade_is_refused_until_it_is_upgraded(commit: str, capsys: Capture) -> None:
     with Cluster(released_server(commit), options=QUICK) as cluster:
         first, second, late = cluster.start().members
@@ -215,7 +217,7 @@ def test_a_member_that_missed_the_upgrade_is_refused_until_it_is_upgraded(commit
         assert_complete(cluster, 6)
 
 
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_a_member_without_data_starts_no_second_cluster_beside_older_members(commit: str) -> None:
     with Cluster(released_server(commit)) as cluster:
         founder = cluster.start().members[0]
@@ -227,9 +229,9 @@ def test_a_member_without_data_starts_no_second_cluster_beside_older_members(com
         assert READY_TEXT not in founder.log()
 
 
-@pytest.mark.parametrize("commit", [pytest.param(FIRST, marks=pytest.mark.long), SECOND])
+@pytest.mark.parametrize("commit", [pytest.param(THIRD, marks=pytest.mark.long), FOURTH])
 def test_three_versions_in_one_cluster_lose_no_write(commit: str) -> None:
-    """The oldest member stops at the first entry that it cannot read, and continues after its upgrade."""
+    """The oldest member is cut off while the newest one leads, and catches up afterwards."""
     with Cluster(released_server(commit), options=QUICK) as cluster:
         oldest, previous, current = cluster.start().members
         write_everything(oldest)
@@ -241,9 +243,6 @@ def test_three_versions_in_one_cluster_lose_no_write(commit: str) -> None:
         previous.client.call(rpc.MoveLeaderRequest(targetID=current.client.status().header.member_id))
         write(current, range(6, 9))
         current.client.call(rpc.MoveLeaderRequest(targetID=previous.client.status().header.member_id))
-        assert oldest.wait_exit(START_TIMEOUT_S) == 1
-        assert b"NewerFormat" in oldest.log()
         write(current, range(9, 12))
-        runs_as(cluster, oldest, CURRENT_SERVER)
-        oldest.start()
+        restart_as(cluster, oldest, CURRENT_SERVER)
         assert_complete(cluster, 12)

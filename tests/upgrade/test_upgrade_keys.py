@@ -20,7 +20,7 @@ from harness import released
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, ServerProcess, run
-from harness.released import OLDER, SECOND
+from harness.released import EARLIEST, SECOND
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.users import WRITE, UserClient, enable_auth_with_users, grant
 
@@ -111,7 +111,7 @@ def test_a_downgraded_server_does_not_repeat_an_evicted_request() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", OLDER)
+@pytest.mark.parametrize("commit", EARLIEST)
 def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Path) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         (server,) = cluster.start().members

@@ -1,4 +1,4 @@
-"""Values that travel in parts, in a cluster with a member of 0.4.0."""
+"""Values that travel in parts, in a cluster with a member of the previous release."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 
 import dqlite_py
-from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster
 
@@ -16,20 +15,17 @@ pytestmark = pytest.mark.process
 INSERT, LARGE = "INSERT INTO t VALUES (?)", (bytes(3 << 20),)
 
 
-def test_an_older_leader_fails_only_the_statement_and_replicates_the_value_as_a_follower() -> None:
-    with Cluster(released_server(released.FOURTH), 2) as cluster:
+def test_a_large_value_is_written_under_a_leader_of_either_version() -> None:
+    with Cluster(released_server(), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start().move_leader_to(old)
         with closing(dqlite_py.connect(f"dqlite://{new.address.client}/app?create=true")) as connection:
             connection.execute("CREATE TABLE t(a)")
-            for _ in range(2):
-                with pytest.raises(dqlite_py.DataError, match="--max-request-bytes"):
-                    connection.execute(INSERT, LARGE)
-                connection.execute(INSERT, ("a",))
+            connection.execute(INSERT, LARGE)
             cluster.move_leader_to(new)
             connection.execute(INSERT, LARGE)
             connection.commit()
         with closing(dqlite_py.connect(f"dqlite://{old.address.client}/app", autocommit=True)) as connection:
             connection.executemany(INSERT, [(bytes(1 << 20),)] * 2)
-            assert connection.execute("SELECT count(*), max(length(a)) FROM t").fetchone() == (5, 3 << 20)
+            assert connection.execute("SELECT count(*), max(length(a)) FROM t").fetchone() == (4, 3 << 20)

@@ -49,7 +49,7 @@ OFFLOAD_THRESHOLD_BYTES: Final = 16 << 10
 FORWARDED_CHUNK_BYTES: Final = 256 << 10
 FORWARD_TIMEOUT_S: Final = 3600.0  # statements have their own limits, and a failed member breaks the call
 CANCEL_TIMEOUT_S: Final = 5.0
-_RESPONSE_ID_KEY: Final = "response-id"  # in the metadata, because 0.3.0 accepts no further field in a call
+_RESPONSE_ID_KEY: Final = "response-id"  # in the metadata, because 0.5.0 accepts no further field in a call
 _JSON_HEADERS: Final = [("content-type", JSON_CONTENT_TYPE)]  # JavaScript's client accepts no charset
 # Without a token, Rust's client sends the first of these, and Python's libsql-client the second.
 _NO_CREDENTIALS: Final = frozenset({"Bearer", "Bearer None"})
@@ -227,7 +227,7 @@ class HranaHandler:
             raise
 
     async def _request_cancellation(self, member_id: int, response_id: bytes) -> None:
-        # A member that is unreachable or runs 0.3.0 ends the request after STALL_TIMEOUT_S.
+        # A member that is unreachable ends the request after STALL_TIMEOUT_S.
         with suppress(errors.DqliteError):
             await self._replica.call_member(member_id, CANCEL_CALL, response_id, CANCEL_TIMEOUT_S)
 
@@ -279,8 +279,8 @@ class HranaHandler:
     def _start_forwarded(self, call: _Call) -> bytes:
         """Start a forwarded request, and return the ID of its response."""
         metadata = dict(call.metadata)
-        chosen = metadata.pop(_RESPONSE_ID_KEY, None)  # removed, because calls without metadata are faster
-        response_id = chosen if isinstance(chosen, bytes) else secrets.token_bytes(SECRET_BYTES)  # 0.3.0 sends none
+        response_id = metadata.pop(_RESPONSE_ID_KEY)  # removed, because calls without metadata are faster
+        assert isinstance(response_id, bytes)
         chunks: asyncio.Queue[list[Any]] = asyncio.Queue(1)
         producer = self._tasks.create_task(self._produce(call._replace(metadata=metadata), response_id, chunks))
         producer.add_done_callback(lambda _task: self._forwarded.pop(response_id))

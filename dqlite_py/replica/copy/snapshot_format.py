@@ -19,7 +19,6 @@ from dqlite_py.raft import ConfState
 from dqlite_py.replica.core.catalog import DatabaseRecord
 
 SNAPSHOT_OFFER_CALL: Final = "snapshot.offer"  # its payload is a header without digests
-SNAPSHOT_OFFER_PROTOCOL: Final = 8  # the first version of the peer protocol with that call
 
 _VERSION = 1
 _SEAL = struct.Struct(">BI")

@@ -12,7 +12,6 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.copy.snapshot_format import (
     SNAPSHOT_OFFER_CALL,
-    SNAPSHOT_OFFER_PROTOCOL,
     SnapshotHeader,
     decode_int_pair,
     encode_header,
@@ -70,15 +69,9 @@ class SnapshotRecipients:
         """Return whether a member has room for a snapshot. If that is unknown, ask it when an offer is due."""
         recipient = self._recipient(member_id)
         if not recipient.has_accepted and self._env.clock.now_s() >= recipient.next_offer_s:
-            if self._knows_offers(member_id):
-                recipient.next_offer_s = math.inf
-                self._env.tasks.spawn(self._offer(member_id, recipient))
-            else:
-                recipient.has_accepted = True  # it checks its space when the transfer begins
+            recipient.next_offer_s = math.inf
+            self._env.tasks.spawn(self._offer(member_id, recipient))
         return recipient.has_accepted
-
-    def _knows_offers(self, member_id: int) -> bool:
-        return self._transport.protocol_version_with(member_id) >= SNAPSHOT_OFFER_PROTOCOL
 
     async def _offer(self, member_id: int, recipient: _Recipient) -> None:
         raft, version, began_s = self._driver.raft, self._env.history.latest, self._env.clock.now_s()
@@ -122,8 +115,6 @@ class SnapshotRecipients:
         self.postpone(member_id, pause_s)
         reason = f"a snapshot of {format_mib(size_bytes)} did not fit on its disk"
         remedy = f"free space on the disk of {name}, and check its quota"
-        if not self._knows_offers(member_id):
-            remedy = f"make that much space free on {name}, or upgrade it, so that it can overwrite its old databases"
         self._delays.report(member_id, Cause.RECEIVER_SPACE, reason, remedy, pause_s + taken_s + REPORT_LIFETIME_S)
 
     def on_failed(self, member_id: int, error: DqliteError, taken_s: float) -> None:

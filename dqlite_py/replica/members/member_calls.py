@@ -41,7 +41,6 @@ class MembershipCalls:
         self._priority_handoff = priority_handoff
         self._make_member_id = make_member_id
         router.register("member.add", self._serve_add)
-        # A call of its own, because a leader of 0.3.0 takes any further argument for ``is_witness``.
         router.register("member.add-read-replica", partial(self._serve_add, stays_learner=True))
         router.register("member.remove", self._serve_remove)
         router.register("member.promote", self._serve_promote)

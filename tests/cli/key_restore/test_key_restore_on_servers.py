@@ -25,6 +25,7 @@ from harness.ports import free_ports
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Options
 from harness.recovery import run_snapshot, snapshot
+from harness.released import FOURTH
 from tests.backup.archives import moment_between_writes, wait_recoverable
 from tests.cli.key_restore.memory_cluster import run_restore
 from tests.kit.clients.users import UserClient, enable_auth_with_users
@@ -167,21 +168,28 @@ def test_only_root_may_restore_and_the_audit_log_has_no_value(capsys):
     assert "swordfish" not in log
 
 
-def test_members_of_the_previous_release_replicate_a_restore_but_cannot_lead_it(capsys):
+def test_a_member_of_the_previous_release_leads_and_replicates_a_restore(capsys):
     with Cluster(Dqlite(), 3) as servers:
         old, new, _ = servers.members
         runs_as(servers, old, released_server())
-        servers.start().move_leader_to(old)
+        servers.start()
         for key in KEYS[:3]:
             old.client.put(key, b"old")
+        for leader in (old, new):
+            servers.move_leader_to(leader)
+            revision = old.client.delete(b"a/", b"a0").header.revision
+            assert run_restore(capsys, endpoints([new]), "--prefix=a/").code == 0
+            assert [one.kv.key for one in events_after(old.client, revision)] == KEYS[:3]
+
+
+def test_a_release_that_cannot_restore_keys_is_reported(capsys):
+    with Cluster(released_server(FOURTH), 1) as servers:
+        (old,) = servers.start().members
+        old.client.put(KEYS[0], b"old")
         revision = old.client.delete(b"a/", b"a0").header.revision
-        for members, remedy in (([old], "docs/upgrading.md"), ([old, new], "leader move")):
-            report = run_restore(capsys, endpoints(members), "--prefix=a/")
-            assert (report.code, old.client.revision()) == (1, revision)
-            assert remedy in report.errors
-        servers.move_leader_to(new)
-        assert run_restore(capsys, endpoints([old, new]), "--prefix=a/").code == 0
-        assert [one.kv.key for one in events_after(old.client, revision)] == KEYS[:3]
+        report = run_restore(capsys, endpoints([old]), "--prefix=a/")
+        assert (report.code, old.client.revision()) == (1, revision)
+        assert "docs/upgrading.md" in report.errors
 
 
 # --- the model ------------------------------------------------------------------------------------

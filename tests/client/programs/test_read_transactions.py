@@ -325,7 +325,7 @@ def test_a_reader_needs_no_write_permission_and_loses_access_when_it_is_revoked(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.OLDER)
+@pytest.mark.parametrize("commit", released.EARLIEST)
 def test_on_a_released_server_the_first_read_takes_the_write_lock(commit):
     with (
         Cluster(released_server(commit), 1) as cluster,

@@ -374,12 +374,12 @@ def test_temporary_tables_need_the_write_permission_and_belong_to_one_user():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", released.OLDER)
+@pytest.mark.parametrize("commit", released.EARLIEST)
 def test_a_released_server_refuses_temporary_tables_and_never_reads_the_main_table_instead(commit):
     """The driver also reaches an older leader through a member of release 0.3.0."""
     with Cluster(released_server(commit), 2) as cluster, ExitStack() as stack:
         old, new = cluster.members
-        runs_as(cluster, new, released_server(released.OLDEST_PEER))
+        runs_as(cluster, new, released_server(released.THIRD))
         cluster.start().move_leader_to(new)
         through_old, through_new, late = (
             stack.enter_context(closing(dqlite_py.connect(f"dqlite://{at}/app?create=true", autocommit=True)))
