@@ -24,6 +24,9 @@ REQUEST = JoinRequest("n2", ("http://127.0.0.1:11",), ("http://127.0.0.1:12",))
 
 
 class StoppedClock:
+    def cpu_s(self) -> float:
+        return 0.0
+
     def now_s(self) -> float:
         return 0.0
 

@@ -50,6 +50,9 @@ class LeapingClock:
     def __init__(self) -> None:
         self._now_s = 0.0
 
+    def cpu_s(self) -> float:
+        return 0.0
+
     def now_s(self) -> float:
         self._now_s += 10.0
         return self._now_s

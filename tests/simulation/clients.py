@@ -113,7 +113,10 @@ class KeyValueClients:
 
     async def put_key(self, rng: random.Random, key: bytes, lease: int) -> int:
         """Put a unique value, and return its revision."""
-        member, value = self.member(rng), self.value(rng)
+        return await self.put_through(self.member(rng), key, self.value(rng), lease)
+
+    async def put_through(self, member: SimServer, key: bytes, value: bytes, lease: int = 0) -> int:
+        """Put ``value``, which must be unique, through ``member``, and return its revision."""
         pending = self._begin(member)
         request = rpc.PutRequest(key=key, value=value, lease=lease)
         revision = (await self._write(member.kv.put(request), pending, [value])).header.revision
@@ -231,7 +234,10 @@ class KeyValueClients:
         return rng.choice(doubtful) if doubtful and rng.random() < 0.5 else self.member(rng)
 
     async def _read(self, rng: random.Random, key: bytes, end: bytes) -> None:
-        member = self._reader(rng)
+        await self.read_through(self._reader(rng), key, end)
+
+    async def read_through(self, member: SimServer, key: bytes, end: bytes = b"") -> None:
+        """Check a linearizable read through ``member``."""
         pending = self._begin(member)
         self._reading(member)
         response = await member.request(member.kv.range(rpc.RangeRequest(key=key, range_end=end)))

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import traceback
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any, TypeVar
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.simulation.loop import run_virtual
@@ -19,6 +22,8 @@ from tests.simulation.membership_changes import MembershipChanges
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.watchers import Watcher
 from tests.simulation.world import World
+
+W = TypeVar("W", bound=World)
 
 _WATCHERS = 6
 _PATIENCE = 3.0  # times the duration, for clients that faults have delayed
@@ -47,6 +52,19 @@ def simulate(
     aged: bool = False,
 ) -> SeedResult:
     """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
+    work = partial(_work, duration_s=virtual_seconds, operations=operations, aged=aged)
+    return run_world(seed, folder, kind, work, limit_s=virtual_seconds * 5 + 900)
+
+
+def run_world(
+    seed: int,
+    folder: Path,
+    kind: Callable[[int, Path], W],
+    work: Callable[[W], Coroutine[Any, Any, None]],
+    *,
+    limit_s: float,
+) -> SeedResult:
+    """Run ``work`` on a new world until it ends, violates an invariant, or exceeds ``limit_s`` of virtual time."""
     folder.mkdir(parents=True)
     outcome = SeedResult(seed)
     worlds: list[World] = []
@@ -56,7 +74,7 @@ def simulate(
         worlds.append(world)
         outcome.coverage = world.coverage
         try:
-            await _run_workloads(world, virtual_seconds, operations, aged)
+            await _run_workloads(world, work(world))
         finally:
             world.is_over = True
             # Stop every member, since errors during the teardown would be meaningless.
@@ -67,7 +85,7 @@ def simulate(
         outcome.fingerprint = (world.history.revision, world.consensus.last_committed, loop.time())
 
     try:
-        run_virtual(main, limit_s=virtual_seconds * 5 + 900)
+        run_virtual(main, limit_s=limit_s)
     except Exception as error:
         outcome.failure = _describe_failure(error)
         outcome.transcript = worlds[0].transcript() if worlds else []
@@ -80,10 +98,10 @@ def _describe_failure(error: BaseException) -> str:
     return "".join(traceback.format_exception(error)[-40:])
 
 
-async def _run_workloads(world: World, duration_s: float, operations: int, aged: bool) -> None:
+async def _run_workloads(world: World, workloads: Coroutine[Any, Any, None]) -> None:
     """Run all workloads and faults concurrently, and cancel them at the first violation."""
     loop = asyncio.get_running_loop()
-    work = loop.create_task(_work(world, duration_s, operations, aged))
+    work = loop.create_task(workloads)
     await asyncio.wait([work, world.violation], return_when=asyncio.FIRST_COMPLETED)
     if world.violation.done():
         work.cancel()
@@ -122,7 +140,7 @@ async def _work(world: World, duration_s: float, operations: int, aged: bool) ->
         )
         for task in watching:
             task.cancel()
-    await _verify(world, clients)
+    await verify_members(world, clients)
     for member in world.members:
         await bankers.check(member)
 
@@ -143,7 +161,7 @@ async def _eventually(condition: object, what: str, limit_s: float) -> None:
         await asyncio.sleep(0.2)
 
 
-async def _verify(world: World, clients: KeyValueClients) -> None:
+async def verify_members(world: World, clients: KeyValueClients) -> None:
     """Compare every member with the model, and their files with each other."""
     history = world.history
     require(world.consensus.last_committed > 0, "no judge has seen what was applied")

@@ -23,7 +23,7 @@ _FORGOTTEN = "this witness has discarded entries that a server needs"
 class CheckedWitness(SimWitness):
     """A witness whose messages and entries are checked like a server's."""
 
-    cluster: WitnessWorld
+    cluster: World
 
     def observe(self) -> None:
         cluster, witness = self.cluster, self.witness

@@ -17,6 +17,9 @@ ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELEC
 
 
 class RealClock:
+    def cpu_s(self) -> float:
+        return 0.0
+
     def now_s(self) -> float:
         return time.monotonic()
 

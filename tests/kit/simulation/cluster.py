@@ -103,7 +103,7 @@ class SimReplica(Probe):
         scratch = self.cluster.folder / f"{self.name}-{self.lives}"
         scratch.mkdir()
         loop = asyncio.get_running_loop()
-        self._workers = SimWorkers(loop, life, trace=self._trace)
+        self._workers = self.make_workers(loop, life)
         world = ReplicaSeams(
             self.clock(loop),
             self._workers,
@@ -123,6 +123,10 @@ class SimReplica(Probe):
         self.kv = KvService(self.replica, self.machine)
         self._tasks = [loop.create_task(self._live(work)) for work in self.services()]
         self.up = True
+
+    def make_workers(self, loop: asyncio.AbstractEventLoop, life: str) -> SimWorkers:
+        """Return the threads for this start of the member."""
+        return SimWorkers(loop, life, trace=self._trace)
 
     def clock(self, loop: asyncio.AbstractEventLoop) -> SimClock:
         """Return the clock for this start of the member."""

@@ -25,6 +25,7 @@ from random import Random
 from weakref import WeakSet
 
 SECTOR_BYTES = 512
+READ_OPERATIONS = ("pread", "read", "size", "listdir", "exists")
 
 
 class PowerCut(Exception):
@@ -214,6 +215,8 @@ class SimulatedDisk:
         self.capacity = 0  # bytes; if it is set, it replaces ``free`` and the disk can fill up
         self.foreign_bytes = 0  # of the capacity, used by another program
         self.greed = 0.0  # the probability that it fills the disk just before a file grows
+        self.lacks_inodes = False  # if set, no file or directory can be created
+        self.on_change: Callable[[str], None] | None = None  # called with the name of each modifying operation
         self._removed: list[_Inode] = []  # files without a name that may still be open
 
     # --- controls for tests -----------------------------------------------------------------------
@@ -321,8 +324,12 @@ class SimulatedDisk:
             raise PowerCut
         if self.fault is not None and (error := self.fault(operation, path)) is not None:
             raise error
-        if operation in ("pread", "read", "size", "listdir", "exists"):
+        if operation in READ_OPERATIONS:
             return
+        if self.lacks_inodes and operation in ("create", "mkdir"):
+            raise no_space()
+        if self.on_change is not None:
+            self.on_change(operation)
         self.trace.append(f"{operation} {path}")
         number = self.changes
         self.changes += 1
@@ -420,6 +427,10 @@ class SimulatedDisk:
     def capacity_bytes(self, path: str) -> int:
         del path
         return self.capacity
+
+    def has_free_inodes(self, path: str) -> bool:
+        del path
+        return not self.lacks_inodes
 
     def allocate(self, path: str, length: int) -> None:
         file = self.open(path, create=path not in self._names)

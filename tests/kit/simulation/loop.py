@@ -73,6 +73,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self, start_s: float = 0.0) -> None:
         super().__init__()
         self._now_s = start_s
+        self.busy_s = 0.0  # the time that slow callbacks have taken
         self._clock_resolution = 1e-9
         self._selector = _JumpingSelector(self)
         self._tasks_made = 0
@@ -90,6 +91,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def stall(self, seconds: float) -> None:
         """Advance the clock without running timers, to simulate a slow callback."""
         self._now_s += seconds
+        self.busy_s += seconds
 
     def on_garbage_collection(self, phase: str, _info: object) -> None:
         """Note the start or the end of a collection, as one of ``gc.callbacks``."""
@@ -199,6 +201,10 @@ class SimClock:
     def wall_s(self) -> float:
         return self.wall_offset_s + self._loop.time() * self.drift
 
+    def cpu_s(self) -> float:
+        """Return the CPU time, which only ``VirtualLoop.stall`` uses up."""
+        return self._loop.busy_s if isinstance(self._loop, VirtualLoop) else 0.0
+
 
 def quick_jobs(rng: random.Random, name: str) -> float:
     """Return a job's latency in seconds: mostly tens of microseconds, sometimes milliseconds."""
@@ -289,7 +295,7 @@ class SimWorker:
         if self._owner.stopped:
             self._jobs.clear()
             return
-        future, job = self._jobs[0]
+        _, job = self._jobs[0]
         if self._owner.trace is not None:
             self._owner.trace(f"{self._loop.time():.9f} job {self._name}")
         result, error = None, None
@@ -297,6 +303,10 @@ class SimWorker:
             result = job()
         except Exception as raised:  # passed to the waiter, as a real worker does
             error = raised
+        self._finish_first(result, error)
+
+    def _finish_first(self, result: object, error: Exception | None) -> None:
+        future, _ = self._jobs[0]
         # The job itself may have crashed the node.
         if not self._owner.stopped and not future.done():
             if error is not None:

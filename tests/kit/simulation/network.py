@@ -112,10 +112,13 @@ class SimNetwork:
         while not (self.passes(one, other) and self.passes(other, one)):
             await self._changed.wait()
 
+    def make_stream(self, owner: str, remote: str, count: int) -> SimStream:
+        return SimStream(self, owner, remote, count)
+
     def pair(self, source: str, target: str) -> tuple[SimStream, SimStream]:
         self._made[source, target] += 1
         count = self._made[source, target]
-        ends = (SimStream(self, source, target, count), SimStream(self, target, source, count))
+        ends = (self.make_stream(source, target, count), self.make_stream(target, source, count))
         ends[0].other, ends[1].other = ends[1], ends[0]
         for end in ends:
             end.number = sum(self._made.values()) * 2 + (end is ends[1])

@@ -25,6 +25,9 @@ class ManualClock:
     def __init__(self) -> None:
         self.time_s = 0.0
 
+    def cpu_s(self) -> float:
+        return 0.0
+
     def now_s(self) -> float:
         return self.time_s
 

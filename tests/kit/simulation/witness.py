@@ -54,6 +54,14 @@ class SimWitness:
     def limits(self) -> ReplicaLimits:
         return self.cluster.limits
 
+    def make_workers(self, loop: asyncio.AbstractEventLoop, life: str) -> SimWorkers:
+        """Return the threads for this start of the member."""
+        return SimWorkers(loop, life, trace=self._trace)
+
+    def clock(self, loop: asyncio.AbstractEventLoop) -> SimClock:
+        """Return the clock for this start of the member."""
+        return SimClock(loop)
+
     def observe(self) -> None:
         """A hook for subclasses, to install checkers after each start of the witness."""
 
@@ -61,9 +69,9 @@ class SimWitness:
         self.lives += 1
         life = f"{self.cluster.seed}/{self.name}/{self.lives}"
         loop = asyncio.get_running_loop()
-        self._workers = SimWorkers(loop, life, trace=self._trace)
+        self._workers = self.make_workers(loop, life)
         outside = WitnessSeams(
-            SimClock(loop), self._workers, self.disk, self.cluster.network.node(self.name), random.Random(life)
+            self.clock(loop), self._workers, self.disk, self.cluster.network.node(self.name), random.Random(life)
         )
         settings = WitnessSettings(
             secret=SECRET,
