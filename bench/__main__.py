@@ -1,6 +1,6 @@
 """The command line of the benchmarks, which bench/README.md describes.
 
-- ``k3s``: real k3s on this server and on its embedded etcd, in alternating rounds.
+- ``k3s``: real k3s on this server and on its embedded etcd, in alternating rounds and under lasting faults.
 - ``kubernetes``: Kubernetes' load on three members of this server and of etcd, interleaved.
 - ``run``: that load, and the throughput and cost of single operations.
 - ``overload``: the puts that meet their deadline at twice the capacity.
@@ -49,10 +49,13 @@ from bench.call_budget import find_rises, load_budget, record_budget
 from bench.calls import REPETITIONS, call_report, traced_cluster
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
+from bench.k3s import matrix as k3s_matrix
+from bench.k3s import release as k3s_release
 from bench.k3s import report as k3s_report
 from bench.k3s import rounds as k3s_rounds
-from bench.k3s.cluster import installed_disks
+from bench.k3s.cluster import DATASTORES, installed_disks
 from bench.k3s.plot import write_plot
+from bench.k3s.results import claim_suffix, combine
 from bench.kubernetes_cluster import Objects
 from bench.overload import OverloadPlan, overload_report
 from bench.plots import can_plot, write_plots
@@ -72,6 +75,7 @@ from bench.scenarios import (
 from harness.products import NEWER_ETCD, OLDER_ETCD, Dqlite, Product
 
 LOAD_GENERATORS = {"throughput": "rotating", "h2load": "h2load"}
+K3S_PARTS = ("costs", "faults", "release")
 SCENARIOS = ("kubernetes", *LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")
 
 
@@ -195,7 +199,7 @@ def write_report(results: Result, directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     stem = file_stem(results)
     if "k3s" in results:
-        stem += "-k3s"
+        stem += "-k3s" + results.get("file_suffix", "")
         text = k3s_report.markdown(results, write_plot(results, directory / f"{stem}.png"))
     elif "rows_per_s" in results:
         stem += "-sql"
@@ -267,30 +271,57 @@ def run(arguments: argparse.Namespace) -> int:
 
 def run_k3s(arguments: argparse.Namespace) -> int:
     plan = k3s_rounds.Plan(*(getattr(arguments, name) for name in k3s_rounds.Plan._fields))
+    faults = k3s_matrix.FaultPlan(*(getattr(arguments, name) for name in k3s_matrix.FaultPlan._fields))
+    needed = {
+        "costs": arguments.datastores if plan.rounds + plan.slow_rounds else (),
+        "faults": [name for name in arguments.datastores if faults.rows(name)],
+        "release": k3s_release.VERSIONS if plan.rounds else (),
+    }
+    parts = {part: needed[part] for part in arguments.only if needed[part]}
     try:
-        if not plan.rounds + plan.slow_rounds:
-            raise CannotMeasure("--rounds and --slow-rounds are both 0")
+        if not parts:
+            raise CannotMeasure("nothing to measure; check --only, --rounds, --faults, --roles and --datastores")
         if arguments.install_only and not arguments.disks:
             raise CannotMeasure("--install-only needs --disks, which keeps the installations")
         if not can_plot():
             log_progress("no plot: matplotlib is not installed (pip install -e '.[bench]')")
         arguments.out.mkdir(parents=True, exist_ok=True)
-        with installed_disks(arguments.disks, log_progress) as disks:
-            return 0 if arguments.install_only else measure_k3s(plan, disks, arguments.out)
+        datastores = [name for names in parts.values() for name in names]
+        with installed_disks(arguments.disks, log_progress, datastores) as disks:
+            disks_by_part = {part: {name: disks[name] for name in names} for part, names in parts.items()}
+            return 0 if arguments.install_only else measure_k3s(plan, faults, disks_by_part, arguments.out)
     except k3s_rounds.FAILURES as error:
         log_progress(str(error))
         return 2
 
 
-def measure_k3s(plan: k3s_rounds.Plan, disks: dict[str, Path], directory: Path) -> int:
-    results = result_header(str(plan))
+def measure_k3s(
+    plan: k3s_rounds.Plan, faults: k3s_matrix.FaultPlan, disks: dict[str, dict[str, Path]], directory: Path
+) -> int:
+    """Measure the parts of the benchmark for which ``disks`` has images."""
+    settings = {
+        "costs": str(plan),
+        "faults": f"faults of {faults.fault_seconds:g} s, observed until {faults.recovery_seconds:g} s after recovery",
+        "release": f"{plan.seconds:g} s per load on each server beside the previous release",
+    }
+    results = result_header("; ".join(settings[part] for part in disks))
+    results |= {"k3s": [], "faults": [], "release": [], "plan": plan._asdict(), "versions": k3s_rounds.versions()}
+    stem = f"{file_stem(results)}-k3s"
+    results["file_suffix"] = claim_suffix(directory, stem)
+    stem += results["file_suffix"]
 
     def save(progress: str) -> None:
-        (directory / f"{file_stem(results)}-k3s.json").write_text(json.dumps(results, indent=1) + "\n")
+        (directory / f"{stem}.json").write_text(json.dumps(results, indent=1) + "\n")
         log_progress(progress)
 
+    save(f"saving the results in {directory / stem}.json")
     try:
-        k3s_rounds.measure(plan, disks, results, save)
+        if "costs" in disks:
+            k3s_rounds.measure(plan, disks["costs"], results, save)
+        if "faults" in disks:
+            k3s_matrix.measure(faults, disks["faults"], directory / f"{stem}-logs", results, save)
+        if "release" in disks:
+            k3s_release.measure(plan, disks["release"], results, save)
     finally:
         write_report(results, directory)
     return 1 if results["failed"] else 0
@@ -455,7 +486,12 @@ def run_fast_paths(arguments: argparse.Namespace) -> int:
 
 
 def run_report(arguments: argparse.Namespace) -> int:
-    write_report(json.loads(arguments.file.read_text()), arguments.out)
+    runs = [json.loads(file.read_text()) for file in arguments.files]
+    try:
+        write_report(combine(runs) if len(runs) > 1 else runs[0], arguments.out)
+    except CannotMeasure as error:
+        log_progress(str(error))
+        return 2
     return 0
 
 
@@ -524,6 +560,12 @@ def non_negative_integer(text: str) -> int:
     return 0 if text == "0" else positive_integer(text)
 
 
+def names_among(known: Sequence[str], text: str) -> list[str]:
+    if unknown := set(text.split(",")) - set(known):
+        raise argparse.ArgumentTypeError(f"unknown value {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
+    return list(dict.fromkeys(text.split(",")))
+
+
 def add_k3s_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     for flag, kind, text in (
         ("--rounds", non_negative_integer, "rounds on the normal disk"),
@@ -532,9 +574,21 @@ def add_k3s_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
         ("--compaction-seconds", positive_integer, "the API servers' compaction interval"),
         ("--idle-intervals", positive_integer, "length of the idle period, in compaction intervals"),
         ("--seconds", positive_number, "duration of each load on each server"),
+        ("--fault-seconds", positive_number, "duration of each fault"),
+        ("--recovery-seconds", positive_number, "time that the writers continue after all servers have recovered"),
     ):
         subparser.add_argument(flag, type=kind, help=f"{text} (default: %(default)s)")
-    subparser.set_defaults(command=run_k3s, **k3s_rounds.Plan()._asdict())
+    faults = k3s_matrix.FaultPlan()
+    for flag, known, default in (
+        ("--only", K3S_PARTS, "costs,faults"),
+        ("--datastores", DATASTORES, "both"),
+        ("--faults", faults.faults, "every fault"),
+        ("--roles", faults.roles, "every role"),
+    ):
+        text = f"any of {', '.join(known)}, comma-separated (default: {default})"
+        subparser.add_argument(flag, type=partial(names_among, known), help=text)
+    subparser.set_defaults(command=run_k3s, only=("costs", "faults"), datastores=DATASTORES)
+    subparser.set_defaults(**k3s_rounds.Plan()._asdict(), **faults._asdict())
     subparser.add_argument("--disks", type=Path, help="a directory that keeps the installations for later runs")
     subparser.add_argument("--install-only", action="store_true", help="fill --disks, and measure nothing")
     subparser.add_argument("--out", type=Path, default=results)
@@ -682,7 +736,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     subparser = commands.add_parser("report", help="regenerate a report from its JSON results")
     subparser.set_defaults(command=run_report)
-    subparser.add_argument("file", type=Path)
+    subparser.add_argument("files", type=Path, nargs="+", help="several results of `k3s` are combined")
     subparser.add_argument("--out", type=Path, default=results)
     add_profile_arguments(commands.add_parser("profile", help="sample the leader under load (needs py-spy)"))
     subparser = commands.add_parser("calls", help="count the calls between a request and its response")

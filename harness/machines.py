@@ -118,10 +118,13 @@ class Machine:
 
 
 class Machines:
-    """Machines ``1..count`` with the addresses 10.0.0.1 and on; a context manager."""
+    """Machines ``1..count`` with the addresses 10.0.0.1 and on; a context manager.
 
-    def __init__(self, count: int, folder: Path) -> None:
-        self._name = f"dqlite-{os.getpid()}"
+    Networks that one process runs at the same time need different names.
+    """
+
+    def __init__(self, count: int, folder: Path, name: str = "dqlite") -> None:
+        self._name = f"{name}-{os.getpid()}"
         self._switch = f"{self._name}-switch"
         self._folder = folder
         self.all: list[Machine] = []

@@ -3,12 +3,13 @@
 Usage: python3 -I client.py WRITERS SECONDS PAUSE_S TIMEOUT_S
 
 It prints an empty line when it has connected and begins, and its results as JSON at the end.
-It needs only the standard library.
+If SECONDS is "inf", it runs until its standard input is closed. It needs only the standard library.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import ssl
 import sys
@@ -47,8 +48,8 @@ def create(connection: HTTPSConnection) -> None:
         raise HTTPException(f"status {response.status}: {content[:200]!r}")
 
 
-def repeat(request: Callable[[], None], end_s: float, pause_s: float) -> list[Attempt]:
-    """Repeat a request until it succeeds after ``end_s``, so that the end never cuts an outage short.
+def repeat(request: Callable[[], None], end_s: Callable[[], float], pause_s: float) -> list[Attempt]:
+    """Repeat a request until it succeeds after ``end_s()``, so that the end never cuts an outage short.
 
     Raises TimeoutError if it still fails MAX_OVERTIME_S later.
     """
@@ -61,9 +62,9 @@ def repeat(request: Callable[[], None], end_s: float, pause_s: float) -> list[At
             error = repr(failure)
         done_s = time.monotonic()
         attempts.append(Attempt(sent_s, done_s, error))
-        if not error and done_s >= end_s:
+        if not error and done_s >= end_s():
             return attempts
-        if done_s >= end_s + MAX_OVERTIME_S:
+        if done_s >= end_s() + MAX_OVERTIME_S:
             raise TimeoutError(f"creates did not resume: {error}")
         time.sleep(pause_s)
 
@@ -72,10 +73,13 @@ def summarize(attempts: Sequence[Attempt]) -> dict[str, Any]:
     """Return the results of all writers' attempts, of which at least one succeeded."""
     created = [one for one in attempts if not one.error]
     times_s = [min(one.sent_s for one in attempts), *sorted(one.done_s for one in created)]
+    pause_s, pause_began_s = max((later - earlier, earlier) for earlier, later in pairwise(times_s))
     return {
         "creates": len(created),
         "seconds": times_s[-1] - times_s[0],
-        "longest_pause_s": max(later - earlier for earlier, later in pairwise(times_s)),
+        "longest_pause_s": pause_s,
+        "pause_began_s": pause_began_s,
+        "failures": len(attempts) - len(created),
         "min_latency_ms": 1000 * min(one.done_s - one.sent_s for one in created),
         "errors": sorted({one.error for one in attempts if one.error}),
     }
@@ -90,7 +94,12 @@ def main(writers: int, seconds: float, pause_s: float, timeout_s: float) -> None
     print(flush=True)
     end_s = time.monotonic() + seconds
     with ThreadPoolExecutor(writers) as pool:
-        histories = pool.map(lambda connection: repeat(partial(create, connection), end_s, pause_s), connections)
+        histories = pool.map(
+            lambda connection: repeat(partial(create, connection), lambda: end_s, pause_s), connections
+        )
+        if math.isinf(seconds):
+            sys.stdin.read()
+            end_s = time.monotonic()
         print(json.dumps(summarize([attempt for history in histories for attempt in history])))
 
 

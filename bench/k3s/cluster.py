@@ -6,6 +6,7 @@ those images, so all rounds start from the same state.
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import sys
@@ -18,10 +19,11 @@ from typing import Any, Final
 
 from bench.failures import CannotMeasure
 from bench.products import compile_all
-from harness import REPOSITORY
+from harness import REPOSITORY, released
 from harness.machines import Machines, why_namespaces_unavailable
-from harness.processes import run
+from harness.processes import eventually, run
 from harness.products import etcd_binary
+from harness.slow_links import LinkEnd
 from harness.systemd.cgroups import own_cgroup
 from harness.systemd.k3s import (
     CONFIG,
@@ -38,9 +40,11 @@ from harness.systemd.networks import connect, cut_power
 
 OURS: Final = "dqlite"
 ETCD: Final = "etcd"
+RELEASED: Final = "released"  # the previous release of this server
 DATASTORES: Final = (OURS, ETCD)
 NAMES: Final = ("n1", "n2", "n3")
 DISK_SIZE: Final = "8G"  # the images are sparse
+INODES: Final = 8192  # few enough to use them up quickly
 COMMAND_TIMEOUT_S: Final = 300.0
 # The directory of each datastore's client certificate, and the name of its CA there.
 CREDENTIALS: Final = {OURS: ("/etc/dqlite-py", "ca.crt"), ETCD: (f"/{K3S_DATA}/tls/etcd", "server-ca.crt")}
@@ -50,16 +54,17 @@ COMPACTION_KEY: Final = "compact_rev_key"  # an API server writes the revision t
 class K3sCluster:
     """The machines of one datastore. A failed command on a machine raises AssertionError."""
 
-    def __init__(self, datastore: str, machines: Sequence[SystemdMachine]) -> None:
+    def __init__(self, datastore: str, machines: Sequence[SystemdMachine], links: Sequence[LinkEnd]) -> None:
         self.datastore = datastore
         self.machines = machines
+        self.links = links
 
     def install(self) -> None:
         """Install k3s and the datastore with their installers, and wait until all servers are ready."""
         for machine in self.machines:
             machine.boot()
             (machine.path / "local/k3s").symlink_to("/srv/k3s/program")
-            (self._install_ours if self.datastore == OURS else self._install_embedded)(machine)
+            (self._install_embedded if self.datastore == ETCD else self._install_ours)(machine)
             wait_for_k3s(machine)
 
     def _install_ours(self, machine: SystemdMachine) -> None:
@@ -77,16 +82,36 @@ class K3sCluster:
         prepare_k3s(machine, SETTINGS_WITHOUT_AGENT + role)
         install_k3s(machine)
 
-    def boot(self, compaction_seconds: int, launcher: Sequence[str]) -> None:
-        """Boot the installed machines under a command prefix, and wait until all API servers are ready."""
+    def boot(self, compaction_seconds: int, launcher: Sequence[str] = ()) -> None:
+        """Boot the installed machines under a further command prefix, and wait until all API servers are ready."""
         for machine in self.machines:
-            settings = machine.path / f"{CONFIG[1:]}.d/zz-benchmark.yaml"
-            settings.parent.mkdir(exist_ok=True)
-            settings.write_text(f"kube-apiserver-arg+: [etcd-compaction-interval={compaction_seconds}s]\n")
-            machine.launcher = list(launcher)
+            write_settings(
+                machine, "compaction", f"kube-apiserver-arg+: [etcd-compaction-interval={compaction_seconds}s]"
+            )
+            machine.launcher = [*launcher, *machine.launcher]
             machine.boot()
         for machine in self.machines:
             wait_for_k3s(machine)
+
+    def wait_until_healthy(self) -> None:
+        """Wait until every member serves linearizable reads, and every API server is ready."""
+        read = self._etcdctl(f"get {COMPACTION_KEY}", timeout_s=2)
+        eventually(
+            lambda: not any(one.run(read).returncode for one in self.machines),
+            "all members serve",
+            COMMAND_TIMEOUT_S,
+            0.5,
+        )
+        for machine in self.machines:
+            wait_for_k3s(machine)
+
+    def installed_release(self) -> str:
+        """Return the release number of the dqlite_py that the machines run."""
+        code = "from dqlite_py.version import RELEASE; print(RELEASE)"
+        return self.machines[0].check_output(f"/opt/dqlite-py/bin/python -I -c '{code}'").strip()
+
+    def term(self) -> int:
+        return self._query(self.machines[0], "endpoint status")[0]["Status"]["raftTerm"]
 
     def invocations(self) -> list[str]:
         """Return a value that changes whenever k3s or a service of the datastore restarts."""
@@ -114,10 +139,18 @@ class K3sCluster:
     def _query(self, machine: SystemdMachine, arguments: str) -> Any:
         return json.loads(machine.check_output(self._etcdctl(arguments)))
 
-    def _etcdctl(self, arguments: str) -> str:
+    def _etcdctl(self, arguments: str, timeout_s: int = 30) -> str:
         directory, ca = CREDENTIALS[self.datastore]
-        tls = f"--cacert={ca} --cert=client.crt --key=client.key --dial-timeout=30s --command-timeout=30s"
-        return f"cd {directory} && /srv/etcd/etcdctl --endpoints=https://127.0.0.1:2379 {tls} -w json {arguments}"
+        tls = f"--cacert={ca} --cert=client.crt --key=client.key"
+        options = f"{tls} --dial-timeout={timeout_s}s --command-timeout={timeout_s}s -w json"
+        return f"cd {directory} && /srv/etcd/etcdctl --endpoints=https://127.0.0.1:2379 {options} {arguments}"
+
+
+def write_settings(machine: SystemdMachine, name: str, line: str) -> None:
+    """Add a configuration file, which k3s reads at its next start."""
+    path = machine.path / f"{CONFIG[1:]}.d/zz-benchmark-{name}.yaml"
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"{line}\n")
 
 
 def run_on_host(*command: str | Path) -> None:
@@ -128,7 +161,9 @@ def run_on_host(*command: str | Path) -> None:
 
 
 @contextmanager
-def installed_disks(directory: Path | None, log: Callable[[str], None]) -> Iterator[dict[str, Path]]:
+def installed_disks(
+    directory: Path | None, log: Callable[[str], None], datastores: Sequence[str] = DATASTORES
+) -> Iterator[dict[str, Path]]:
     """Yield the directory of each datastore's disk images, after any installation that ``directory`` lacks.
 
     Without a directory, the images are temporary. Raises CannotMeasure or NotBuilt if a requirement is missing.
@@ -139,31 +174,38 @@ def installed_disks(directory: Path | None, log: Callable[[str], None]) -> Itera
         raise CannotMeasure("the machines need systemd and a writable cgroup v2 hierarchy")
     compile_all(sys.executable, REPOSITORY)
     with tempfile.TemporaryDirectory(prefix="bench-k3s-") as temporary:
-        disks = {name: Path(directory or temporary).resolve() / f"{name}-{_fingerprint(name)}" for name in DATASTORES}
+        disks = {name: Path(directory or temporary).resolve() / f"{name}-{_fingerprint(name)}" for name in datastores}
         for datastore, images in disks.items():
-            if not images.exists():
-                log(f"{datastore}: installing three machines")
-                _install(datastore, images)
+            images.parent.mkdir(parents=True, exist_ok=True)
+            with images.with_suffix(".lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)  # another run may be installing the same images
+                if not images.exists():
+                    log(f"{datastore}: installing three machines")
+                    _install(datastore, images)
         yield disks
 
 
 def _fingerprint(datastore: str) -> str:
     """Return a digest of the programs that make an installation, so that an outdated one is never reused."""
-    digest = hashlib.sha256(f"{k3s_program(build=True)} {sys.version} {SETTINGS_WITHOUT_AGENT}".encode())
-    if datastore == OURS:
-        for path in sorted((REPOSITORY / "dqlite_py").rglob("*.py")):
+    digest = hashlib.sha256(f"{k3s_program(build=True)} {sys.version} {SETTINGS_WITHOUT_AGENT} {INODES}".encode())
+    if datastore != ETCD:
+        for path in sorted(_package(datastore).rglob("*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()[:12]
 
 
+def _package(datastore: str) -> Path:
+    return (released.source() if datastore == RELEASED else REPOSITORY) / "dqlite_py"
+
+
 def _install(datastore: str, images: Path) -> None:
-    images.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=images.parent) as scratch:
         unfinished = Path(scratch, "images")
         unfinished.mkdir(0o700)
         for name in NAMES:
             # With lazy initialization, the kernel would write inode tables during the measurements.
-            run_on_host("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", unfinished / name, DISK_SIZE)
+            options = ("-q", "-N", str(INODES), "-E", "lazy_itable_init=0,lazy_journal_init=0")
+            run_on_host("mkfs.ext4", *options, unfinished / name, DISK_SIZE)
         with _attached(datastore, unfinished) as cluster:
             cluster.install()
         unfinished.rename(images)
@@ -183,7 +225,8 @@ def copy_of_cluster(datastore: str, images: Path) -> Iterator[K3sCluster]:
 def _attached(datastore: str, images: Path) -> Iterator[K3sCluster]:
     """Mount the images beside their directory, and yield machines that are switched off before and after."""
     programs = {"/srv/k3s": k3s_program(build=False).parent, "/srv/etcd": Path(etcd_binary("etcdctl")).parent}
-    with Machines(len(NAMES), images.parent) as network, ExitStack() as mounts, ExitStack() as power:
+    programs["/srv/dqlite_py/dqlite_py"] = _package(datastore)
+    with Machines(len(NAMES), images.parent, datastore) as network, ExitStack() as mounts, ExitStack() as power:
         machines = []
         for name, host, link in zip(NAMES, network.all, network.ends, strict=True):
             mounts.callback(_unmount, host.folder)
@@ -193,7 +236,7 @@ def _attached(datastore: str, images: Path) -> Iterator[K3sCluster]:
             connect(machine, link.address)
             power.callback(cut_power, machine)
             machines.append(machine)
-        yield K3sCluster(datastore, machines)
+        yield K3sCluster(datastore, machines, network.ends)
 
 
 def _unmount(directory: Path) -> None:

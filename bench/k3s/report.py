@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from bench.k3s.cluster import ETCD, OURS
+from bench.k3s.cluster import ETCD, OURS, RELEASED
+from bench.k3s.faults import FAULTS, ROLES
 from bench.report import Result, shorten, spread
 
 
@@ -28,17 +29,24 @@ OUTAGES: Final = (
     Metric("pause_s", "Pause when the leader fails", "seconds", 1),
     Metric("power_cut_s", "Recovery from a power cut", "seconds", 0),
 )
+CREATE_COSTS: Final = (
+    Metric("create_cpu_ms_1", "CPU time of all machines per create with 1 writer", "ms", 1),
+    Metric("create_cpu_ms_16", "CPU time of all machines per create with 16 writers", "ms", 1),
+)
 DETAILS: Final = (
     Metric("k3s_cpu_percent", "Idle CPU time of the k3s process", "% of a core", 1),
     Metric("k3s_memory_mb", "Idle memory of the k3s process", "MB", 0),
-    Metric("create_cpu_ms_1", "CPU time of all machines per create with 1 writer", "ms", 1),
-    Metric("create_cpu_ms_16", "CPU time of all machines per create with 16 writers", "ms", 1),
+    *CREATE_COSTS,
     Metric("compactions", "Compactions in the idle period", "count", 0),
     Metric("others_percent", "CPU use outside the machines in the idle period", "% of the host", 0),
 )
 LEGEND: Final = (
     "Idle costs are per machine, for k3s and its datastore together. A cell has the median of the rounds, and their"
     " range in parentheses. Ratios are taken within each round."
+)
+FAULT_LEGEND: Final = (
+    "A pause is the longest time between two creates on one server, in seconds, during the fault and the recovery."
+    " The writers wait 0.1 s between creates. Every k3s holds a lease, and exits if it cannot renew it."
 )
 
 
@@ -50,21 +58,51 @@ def values(rounds: Sequence[Result], datastore: str, key: str) -> list[float]:
     return [one[datastore][key] for one in rounds if key in one[datastore]]
 
 
-def ratios(rounds: Sequence[Result], key: str) -> list[float]:
-    """Return the ratio to embedded etcd of each round that measured both datastores."""
-    return [one[OURS][key] / one[ETCD][key] for one in rounds if key in one[OURS] and one[ETCD].get(key)]
+def ratios(rounds: Sequence[Result], key: str, baseline: str = ETCD) -> list[float]:
+    """Return the ratio to ``baseline`` of each round that measured both datastores."""
+    return [one[OURS][key] / one[baseline][key] for one in rounds if key in one[OURS] and one[baseline].get(key)]
 
 
-def table(rounds: Sequence[Result], metrics: Sequence[Metric]) -> list[str]:
-    lines = [f"| | {' | '.join(TITLES.values())} | Ratio |", "|---|---:|---:|---:|"]
+def table(rounds: Sequence[Result], metrics: Sequence[Metric], titles: Mapping[str, str] = TITLES) -> list[str]:
+    _, baseline = titles
+    lines = [f"| | {' | '.join(titles.values())} | Ratio |", "|---|---:|---:|---:|"]
     for key, title, unit, digits in metrics:
         cells = [f"{title}, {unit}"]
-        for datastore in TITLES:
+        for datastore in titles:
             found = values(rounds, datastore, key)
             note = f", in {len(found)} of {len(rounds)} rounds" if len(found) < len(rounds) else ""
             cells.append(spread(found, digits) + note if found else "not measured")
-        lines.append(f"| {' | '.join(cells)} | {spread(ratios(rounds, key), 2)} |")
+        lines.append(f"| {' | '.join(cells)} | {spread(ratios(rounds, key, baseline), 2)} |")
     return lines
+
+
+def fault_table(rows: Sequence[Result]) -> list[str]:
+    """Return a line for each fault and role, with each datastore's pauses and exits."""
+    headings = ("Pause on healthy servers", "Pause on the sick server", "k3s exits")
+    lines = [
+        "| Fault | Sick machine |" + "".join(f" {heading} | With etcd |" for heading in headings),
+        "|---|---|---:|---:|---:|---:|---|---|",
+    ]
+    for name, fault in FAULTS.items():
+        for role in ROLES:
+            found = {row["datastore"]: fault_cells(row) for row in rows if (row["fault"], row["role"]) == (name, role)}
+            if found:
+                columns = [found.get(one, ["not measured" if one in fault.datastores else "-"] * 3) for one in TITLES]
+                cells = [cell for pair in zip(*columns, strict=True) for cell in pair]
+                lines.append(f"| {fault.title} | {role} | {' | '.join(cells)} |")
+    return lines
+
+
+def fault_cells(row: Result) -> list[str]:
+    """Return the pause on healthy servers, the pause on sick ones, and the exits."""
+    if "failed" in row:
+        return ["failed"] * 3
+    pauses, exits = [], []
+    for kind, names in (("healthy", row["pause_s"].keys() - row["sick"]), ("sick", set(row["sick"]))):
+        pauses.append(f"{max(row['pause_s'][name] for name in names):.1f}" if names else "-")
+        if exited := names.intersection(row["k3s_exited"]):
+            exits.append(f"{len(exited)} {kind}")
+    return [*pauses, ", ".join(exits) or "none"]
 
 
 def count_rounds(rounds: Sequence[Result]) -> str:
@@ -82,6 +120,13 @@ def markdown(results: Result, plot: str) -> str:
     if slow := rounds_of(results, slow=True):
         title = f"## Slow disk with {slow[0]['sync_ms']:g} ms added to each sync, {count_rounds(slow)}"
         lines += ["", title, "", *table(slow, RATES + OUTAGES)]
+    if compared := results.get("release"):
+        titles = {OURS: "This version", RELEASED: f"Release {results['release_version']}"}
+        lines += ["", f"## Beside the previous release, {count_rounds(compared)}", ""]
+        lines += table(compared, RATES + CREATE_COSTS, titles)
+    for seconds in sorted({row["seconds"] for row in results.get("faults", ())}):
+        lines += ["", f"## Faults of {seconds:g} s", "", FAULT_LEGEND, ""]
+        lines += fault_table([row for row in results["faults"] if row["seconds"] == seconds])
     if results["failed"]:
         lines += ["", "## Failures", "", *(f"- {shorten(line)}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

@@ -20,16 +20,29 @@ from bench.k3s.cluster import DATASTORES, K3sCluster, copy_of_cluster
 from bench.report import Result
 from bench.throttling import slow_sync_launcher
 from dqlite_py.version import PRODUCT_VERSION
+from harness.cgroups import NoCgroup
+from harness.faults.injection import NotInjected
+from harness.preload import NoCompiler
 from harness.processes import eventually
+from harness.released import NotInClone
 from harness.systemd.k3s import k3s_source
 from harness.systemd.machine import SystemdMachine
 from harness.systemd.networks import cut_power
 
-FAILURES: Final = (*scenarios.FAILURES, AssertionError, subprocess.SubprocessError)
+FAILURES: Final = (
+    *scenarios.FAILURES,
+    AssertionError,
+    subprocess.SubprocessError,
+    NotInjected,
+    NoCgroup,
+    NoCompiler,
+    NotInClone,
+)
 WRITERS: Final = (1, 16)
 SETTLE_S: Final = 30.0  # after a boot, the controllers wait 15 s for their old leases, and then fill their caches
 MEMORY_SAMPLES: Final = 24
 FAILOVER_S: Final = 20.0  # long enough to include a restart of k3s that has lost its controllers' leases
+OUTAGE_TIMEOUT_S: Final = 90.0  # above the API server's own limit, so that no retry hides a waiting request
 
 Sample = dict[str, float]
 
@@ -55,18 +68,20 @@ class Plan(NamedTuple):
         )
 
 
+def versions() -> str:
+    k3s_version = k3s_source().name.partition("@")[2]
+    return f"dqlite_py {PRODUCT_VERSION} on Python {platform.python_version()}, and k3s {k3s_version}"
+
+
 def measure(plan: Plan, disks: Mapping[str, Path], results: Result, on_progress: Callable[[str], None]) -> None:
     """Run all rounds. Call ``on_progress`` after adding each measurement or failure to ``results``.
 
     A failure ends only that datastore's round.
     """
-    results |= {"k3s": [], "plan": plan._asdict(), "versions": ""}
-    k3s_version = k3s_source().name.partition("@")[2]
-    results["versions"] = f"dqlite_py {PRODUCT_VERSION} on Python {platform.python_version()}, and k3s {k3s_version}"
     for number, sync_ms in enumerate([0.0] * plan.rounds + [plan.sync_ms] * plan.slow_rounds, 1):
         samples: Result = {name: {} for name in DATASTORES}
         results["k3s"].append({"sync_ms": sync_ms, **samples})
-        for datastore in DATASTORES if number % 2 else DATASTORES[::-1]:
+        for datastore in list(disks)[:: 1 if number % 2 else -1]:
             try:
                 with copy_of_cluster(datastore, disks[datastore]) as cluster:
                     for sample in measure_round(cluster, plan, sync_ms):
@@ -147,7 +162,7 @@ def measure_failover(cluster: K3sCluster) -> Sample:
     leader = cluster.leader()
     with ExitStack() as clients:
         results = [
-            clients.enter_context(creating(machine, 1, FAILOVER_S, pause_s=0.05, timeout_s=1))
+            clients.enter_context(creating(machine, 1, FAILOVER_S, pause_s=0.05, timeout_s=OUTAGE_TIMEOUT_S))
             for machine in cluster.machines
             if machine is not leader
         ]
@@ -160,9 +175,13 @@ def measure_failover(cluster: K3sCluster) -> Sample:
 def creating(
     machine: SystemdMachine, writers: int, seconds: float, pause_s: float, timeout_s: float
 ) -> Iterator[Callable[[], Result]]:
-    """Start client.py on a machine, and yield a function that waits for its results or raises CannotMeasure."""
+    """Start client.py on a machine, and yield a function that waits for its results or raises CannotMeasure.
+
+    If ``seconds`` is infinite, that function also ends the load.
+    """
 
     def result() -> Result:
+        client.stdin.close()
         output = client.stdout.read()
         if client.wait():
             raise CannotMeasure(f"the client on {machine.name} failed: {output[-300:]}")
@@ -170,4 +189,7 @@ def creating(
 
     with machine.spawn(f"python3 -I bench/k3s/client.py {writers} {seconds} {pause_s} {timeout_s} 2>&1") as client:
         client.stdout.readline()
-        yield result
+        try:
+            yield result
+        finally:
+            client.kill()  # after an error, do not wait for a writer that is stuck; it ends with its machine

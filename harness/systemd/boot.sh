@@ -31,7 +31,7 @@ allow_containers() {
 }
 
 hostname "$name"
-mount --bind "$root" "$root" # pivot_root needs a mount point
+mount --rbind "$root" "$root" # pivot_root needs a mount point
 if [ -d "$root/usr.upper" ]; then # packages.py has made /usr writable
     mount -t overlay -o "lowerdir=/usr,upperdir=$root/usr.upper,workdir=$root/usr.work" overlay "$root/usr"
 else
@@ -42,7 +42,7 @@ mount --bind "$root/share" "$root/usr/local/share"
 for pair in "$@"; do show "${pair%%=*}" "${pair#*=}"; done
 
 cd "$root"
-rm -rf run
+[ ! -d run ] || find run -mindepth 1 -delete # it may be a mount point
 mkdir -p proc sys dev run/systemd/system
 mount --bind run run # some sandbox options hide a /run that is no mount point
 mount -t proc proc proc

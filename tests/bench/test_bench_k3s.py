@@ -43,7 +43,7 @@ def attempts_with_outage(monkeypatch: pytest.MonkeyPatch, start_s: float, end_s:
         if start_s < clock.now_s < end_s:
             raise ConnectionRefusedError
 
-    return client.repeat(request, end_s=10, pause_s=0)
+    return client.repeat(request, end_s=lambda: 10, pause_s=0)
 
 
 @pytest.mark.parametrize(("start_s", "end_s"), [(0, 4), (2, 7), (2, 40)])
@@ -119,7 +119,7 @@ def test_partial_results_are_plotted(tmp_path: Path) -> None:
 
 
 def run(directory: Path, *flags: str) -> int:
-    arguments = command.build_parser().parse_args(["k3s", f"--out={directory}", *flags])
+    arguments = command.build_parser().parse_args(["k3s", "--only=costs", f"--out={directory}", *flags])
     return arguments.command(arguments)
 
 
