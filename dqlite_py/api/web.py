@@ -50,9 +50,9 @@ class PathHandler(Protocol):
 class WebApp:
     """The top-level HTTP handler of a port, which routes each request by its URL path.
 
-    A request goes to the JSON gateway, to SQL over HTTP, to Hrana, or to one of the simple ``pages``
-    such as /health. A page serves GET and HEAD for one exact path. An error that a page raises
-    propagates to the HTTP server.
+    A request goes to the JSON gateway, to SQL over HTTP, to Hrana, to the reports for k3s's proxy,
+    or to one of the simple ``pages`` such as /health. A page serves GET and HEAD for one exact path.
+    An error that a page raises propagates to the HTTP server.
 
     ``origins`` are the web origins whose scripts may read responses (etcd's --cors; "*" is any). If
     there are none, as on the metrics port, no CORS headers are sent. ``hosts`` are the host names
@@ -69,9 +69,10 @@ class WebApp:
         *,
         sql: PathHandler | None = None,
         hrana: PathHandler | None = None,
+        proxy: PathHandler | None = None,
     ) -> None:
         self._pages = pages
-        self._handlers = [handler for handler in (sql, hrana, gateway) if handler is not None]
+        self._handlers = [handler for handler in (sql, hrana, gateway, proxy) if handler is not None]
         self._hrana = hrana
         self._origins = frozenset(origins)
         self._hosts = frozenset(hosts)

@@ -21,6 +21,7 @@ from dqlite_py.http.acceptor import Acceptor
 from dqlite_py.http.connections import (
     CloseReason,
     ConnectionLimits,
+    ConnectionOrigin,
     ConnectionRegistry,
     ServedConnection,
     certificate_common_name,
@@ -112,15 +113,21 @@ class ClientPort:
         self._timeout_task = self.owner.create_task(self._check_timeouts())
         return ports
 
-    def adopt(self, connection: socket.socket, tls: ssl.SSLContext) -> None:
-        """Serve a new TLS connection that another process has accepted, under the usual limits."""
-        self.owner.create_task(self._serve_adopted(connection, tls))
+    def adopt(self, connection: socket.socket, tls: ssl.SSLContext, on_closed: Callable[[], None]) -> None:
+        """Serve a new TLS connection that another process has accepted, under the usual limits.
 
-    async def _serve_adopted(self, connection: socket.socket, tls: ssl.SSLContext) -> None:
+        ``on_closed`` is called at least once when the connection has closed or was refused.
+        """
+        self.owner.create_task(self._serve_adopted(connection, tls, on_closed))
+
+    async def _serve_adopted(
+        self, connection: socket.socket, tls: ssl.SSLContext, on_closed: Callable[[], None]
+    ) -> None:
         try:
-            await self.loop.connect_accepted_socket(partial(TlsHandshakeProtocol, self, tls), connection)
+            await self.loop.connect_accepted_socket(partial(TlsHandshakeProtocol, self, tls, on_closed), connection)
         except OSError:  # the client has already disconnected
             connection.close()
+            on_closed()
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting, give running requests ``grace_s`` to finish, then cancel the rest.
@@ -273,9 +280,10 @@ class TlsHandshakeProtocol(asyncio.Protocol):
 
     has_made_request = False
 
-    def __init__(self, port: ClientPort, tls: ssl.SSLContext) -> None:
+    def __init__(self, port: ClientPort, tls: ssl.SSLContext, on_closed: Callable[[], None] | None = None) -> None:
         self._port = port
         self._tls = tls
+        self._on_closed = on_closed
         self.idle_since_s = port.loop.time()
         self._task: asyncio.Task[None] | None = None
         self._accepted: socket.socket | None = None
@@ -284,11 +292,16 @@ class TlsHandshakeProtocol(asyncio.Protocol):
         """Start the TLS handshake, or close the connection if a connection limit is reached."""
         plain = cast(asyncio.Transport, transport)
         if _admit(self._port, self, plain):
+            peer = plain.get_extra_info("peername")
+            source_port = peer[1] if isinstance(peer, tuple) else 0
+            self._port.connections.set_origin(self, ConnectionOrigin(source_port, self._on_closed))
             descriptor = plain.get_extra_info("socket").fileno()
             self._accepted = socket.socket(fileno=os.dup(descriptor))
             plain.abort()
             self._task = self._port.owner.create_task(self._start_tls(self._accepted))
             self._task.add_done_callback(self._on_task_done)
+        elif self._on_closed is not None:
+            self._on_closed()
 
     def close_gracefully(self) -> None:
         """Cancel the handshake; no request can be in progress yet."""

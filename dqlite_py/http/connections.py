@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from operator import itemgetter
@@ -80,6 +80,14 @@ class ConnectionLimits:
     # The tenants' part of the unsent bytes. Their largest connection is not counted, so that one
     # huge row can be sent.
     max_tenant_unsent_bytes: int = 32 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionOrigin:
+    """The details of a TLS connection that a proxy in front of the server needs."""
+
+    source_port: int
+    on_closed: Callable[[], None] | None
 
 
 class _AddressConnections:
@@ -182,6 +190,7 @@ class ConnectionRegistry:
         self.count_event = count  # counts a closed connection or a dropped request by its reason
         self._open: dict[ServedConnection, str | None] = {}  # client address; None once evicted
         self._by_address: dict[str, _AddressConnections] = {}
+        self._origins: dict[ServedConnection, ConnectionOrigin] = {}
         self._unsent: dict[ServedConnection, int] = {}
         self.unsent_bytes = 0  # of the responses that wait for clients to receive them
         self._shared_unsent_bytes = 0  # at least this much of it is counted more than once
@@ -218,6 +227,16 @@ class ConnectionRegistry:
         self._by_address.setdefault(address, address_connections).unused[connection] = None
         self._empty.clear()
         return None
+
+    def set_origin(self, connection: ServedConnection, origin: ConnectionOrigin) -> None:
+        """Record the origin of an admitted connection."""
+        self._origins[connection] = origin
+
+    def drain(self, address: str, source_ports: Collection[int]) -> None:
+        """Gracefully close the TLS connections from these ports of a client address."""
+        for connection, origin in list(self._origins.items()):
+            if origin.source_port in source_ports and self._open.get(connection) == address:
+                connection.close_gracefully()
 
     def _evict_from_address(self, address_connections: _AddressConnections) -> bool:
         """Close one connection from an IP address that is at its limit; False if all are busy."""
@@ -273,6 +292,8 @@ class ConnectionRegistry:
         """
         address = self._open.pop(old)
         self._open[new] = address
+        if old in self._origins:
+            self._origins[new] = self._origins.pop(old)
         if address is not None:
             address_connections = self._by_address[address]
             address_connections.remove(old)
@@ -284,6 +305,8 @@ class ConnectionRegistry:
         self._release_slot(connection)
         self._tenant_of.pop(connection, None)
         self._open.pop(connection, None)
+        if (origin := self._origins.pop(connection, None)) and origin.on_closed:
+            origin.on_closed()
         if not self._open:
             self._empty.set()
 

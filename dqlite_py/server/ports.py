@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
@@ -31,6 +31,7 @@ from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.proxy_link import ProxyLink
+from dqlite_py.server.proxy_reports import ProxyReportHandler
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.status.contract import StatusDependencies
@@ -185,13 +186,13 @@ class ServerPorts:
         self._hrana = self._build_hrana(authenticator, services, replica)
         self._clients = ClientPortServer(
             self._routes,
-            self._build_web_apps(pages, authenticator),
+            self._build_web_apps(pages, authenticator, ProxyReportHandler(replica, self._drain)),
             self._dispatcher,
             counters.count_closed_connection,
             max_request_bytes=config.limits.max_request_bytes,
             settings=config.serving,
         )
-        self.proxy_link = ProxyLink(replica, self._adopt)
+        self._proxy_link = ProxyLink(replica, self._adopt)
         metric_sources = metrics_binding.MetricSources(
             replica,
             machine,
@@ -226,7 +227,7 @@ class ServerPorts:
         handler.register_calls(replica)
         return handler
 
-    def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator) -> WebApp:
+    def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator, proxy: PathHandler) -> WebApp:
         """Create the HTTP servers for the metrics port and for ``--listen-client-http-urls``.
 
         Returns the handler for plain HTTP requests on the client port.
@@ -245,10 +246,11 @@ class ServerPorts:
             serving.allowed_hosts,
             sql=sql if serving.json_gateway else None,
             hrana=self._hrana if serving.json_gateway else None,
+            proxy=proxy,
         )
         self._http = HttpServer(web, _call_failed, reuse_port=serving.reuse_port, setting="listen-client-http-urls")
         # Even with a separate HTTP port, joiners fetch /cacerts from the client port.
-        return WebApp({"/cacerts": table["/cacerts"]}) if serving.http_urls else web
+        return WebApp({"/cacerts": table["/cacerts"]}, proxy=proxy) if serving.http_urls else web
 
     async def open_for_metrics(self, tasks: asyncio.TaskGroup) -> None:
         """Start serving metrics and health checks, before the server is ready for clients."""
@@ -268,11 +270,14 @@ class ServerPorts:
         await self._clients.start(endpoints, self._tls, "listen-client-urls")
         # The proxy for k3s stands in for the first TCP endpoint.
         if next((endpoint.uses_tls for endpoint in endpoints if not endpoint.is_unix), False):
-            self.proxy_link.open(self._config.member.data_dir)
+            self._proxy_link.open(self._config.member.data_dir)
 
-    def _adopt(self, connection: socket.socket) -> None:
+    def _adopt(self, connection: socket.socket, on_closed: Callable[[], None]) -> None:
         assert self._tls is not None
-        self._clients.adopt(connection, self._tls)
+        self._clients.adopt(connection, self._tls, on_closed)
+
+    def _drain(self, address: str, ports: Collection[int]) -> None:
+        self._clients.connections.drain(address, ports)
 
     async def _open_http(self, server: HttpServer, urls: tuple[str, ...], tasks: asyncio.TaskGroup) -> None:
         endpoints = _endpoints(urls)
@@ -282,7 +287,7 @@ class ServerPorts:
 
     async def close(self, grace_s: float) -> None:
         """Accept no new calls, let running ones finish for ``grace_s``, then cancel them."""
-        self.proxy_link.close()
+        self._proxy_link.close()
         await self._clients.stop(grace_s)
         await self._metrics.stop()
         await self._http.stop()

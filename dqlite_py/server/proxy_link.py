@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import socket
 from collections.abc import Callable
+from functools import partial
 
 from dqlite_py.http.acceptor import ACCEPT_BATCH_SIZE, ACCEPT_RETRY_S
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.handoff import handoff_address, handoff_socket, is_same_user
+from dqlite_py.server.proxy_reports import report_of
+from dqlite_py.system.handoff import (
+    CONNECTIONS_MESSAGE,
+    MAX_DESCRIPTORS,
+    REPORT_INTERVAL_S,
+    URGENT_REPORT_INTERVAL_S,
+    handoff_address,
+    handoff_socket,
+    is_same_user,
+    shut_down,
+)
 
 log = logging.getLogger(__name__)
 
@@ -18,15 +28,18 @@ log = logging.getLogger(__name__)
 class ProxyLink:
     """Serves one proxy at a time, which must run as this process's user.
 
-    ``adopt`` receives each connection before its TLS handshake, and then owns the socket.
+    ``adopt`` receives each connection before its TLS handshake, and then owns the socket. It must
+    call its second argument when the connection has closed.
     """
 
-    def __init__(self, replica: Replica, adopt: Callable[[socket.socket], None]) -> None:
+    def __init__(self, replica: Replica, adopt: Callable[[socket.socket, Callable[[], None]], None]) -> None:
         self._replica = replica
         self._adopt = adopt
         self._loop = asyncio.get_running_loop()
         self._listener: socket.socket | None = None
         self._link: socket.socket | None = None
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._connections: set[socket.socket] = set()  # a second descriptor of each adopted connection
 
     def open(self, data_directory: str) -> None:
         """Listen for the proxy. A failure is only logged, because the proxy can also relay."""
@@ -45,17 +58,24 @@ class ProxyLink:
         self._listener = None
         self._drop_link()
 
-    def report_members(self) -> None:
-        """Send the other voters' client URLs to the proxy, if it is connected."""
-        if self._link is None or not (members := self._replica.members()):
-            return
-        # A learner, such as a read replica, accepts connections but refuses k3s's calls.
-        others = [one for one in members if one.id != self._replica.member_id and not one.is_learner]
-        urls = [url for one in others for url in one.client_urls if url.startswith("https://")]
+    def _report(self, link: socket.socket) -> None:
+        """Send a report. It comes from the event loop, so its absence tells the proxy that the loop hangs."""
+        report = report_of(self._replica)
+        interval_s = URGENT_REPORT_INTERVAL_S if report.problem else REPORT_INTERVAL_S
+        self._report_timer = self._loop.call_later(interval_s, self._report, link)
         try:
-            self._link.send(json.dumps(urls).encode(), socket.MSG_NOSIGNAL)
-        except OSError:  # the proxy gets the list when it connects again
+            link.send(report.encode(), socket.MSG_NOSIGNAL)
+        except OSError:  # the proxy has stopped or hangs, and will connect again
             self._drop_link()
+
+    def _greet(self, link: socket.socket) -> None:
+        descriptors = [connection.fileno() for connection in self._connections]
+        try:
+            for start in range(0, len(descriptors), MAX_DESCRIPTORS):
+                socket.send_fds(link, [CONNECTIONS_MESSAGE], descriptors[start : start + MAX_DESCRIPTORS])
+        except OSError as error:
+            log.warning("cannot share the open connections with the proxy for k3s", extra={"reason": str(error)})
+        self._report(link)
 
     def _resume_accepting(self) -> None:
         if self._listener is not None:
@@ -76,25 +96,42 @@ class ProxyLink:
         self._link = link
         link.setblocking(False)
         self._loop.add_reader(link.fileno(), self._receive, link)
-        self.report_members()
+        self._greet(link)
 
     def _receive(self, link: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
-                message, descriptors, _, _ = socket.recv_fds(link, 1, 1)
-                for descriptor in descriptors:  # there is none if this process is at its limit
-                    connection = socket.socket(fileno=descriptor)
-                    connection.set_inheritable(False)
-                    self._adopt(connection)
+                _, descriptors, _, _ = socket.recv_fds(link, 1, 1)
+                for descriptor in descriptors:
+                    self._take_over(socket.socket(fileno=descriptor))
             except BlockingIOError:
                 return
             except OSError:
-                message = b""
-            if not message:
+                descriptors = []
+            # Either the proxy has stopped, or this process has no descriptor left. Without the link, the proxy
+            # closes its copy of the lost connection.
+            if not descriptors:
                 self._drop_link()
                 return
 
+    def _take_over(self, connection: socket.socket) -> None:
+        try:
+            connection.set_inheritable(False)
+            served = connection.dup()
+        except OSError:
+            connection.close()
+            raise
+        self._connections.add(connection)
+        self._adopt(served, partial(self._on_closed, connection))
+
+    def _on_closed(self, connection: socket.socket) -> None:
+        self._connections.discard(connection)
+        shut_down(connection)
+        connection.close()
+
     def _drop_link(self) -> None:
+        if self._report_timer is not None:
+            self._report_timer.cancel()
         self._discard(self._link)
         self._link = None
 

@@ -137,7 +137,7 @@ async def _build_and_run(
         _serve_enrollment(config, membership, replica, machine)
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         recorder = FormerClusterRecorder(config, disk, replica)
-        parts.peer_events.on_members_changed += [recorder.members_changed.set, ports.proxy_link.report_members]
+        parts.peer_events.on_members_changed.append(recorder.members_changed.set)
         follower = AddressFollower(config.member, disk, membership.tls, network, replica.peer_url_publisher)
         await follower.start()
         server = Server(

@@ -2,30 +2,38 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import shutil
 import signal
 import socket
 import ssl
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+import grpc
 import pytest
 
-from dqlite_py.cli.installer.proxy import MemberCache
-from dqlite_py.cli.installer.proxy_relay import relay
-from dqlite_py.system.handoff import handoff_address, handoff_socket
+from dqlite_py.cli.installer.proxy_files import Log, ProxyFiles
+from dqlite_py.cli.installer.proxy_probe import Observation, Probe
+from dqlite_py.cli.installer.proxy_relay import Relay
+from dqlite_py.cli.installer.proxy_routing import State
+from dqlite_py.pb import rpc_pb2
+from dqlite_py.system.handoff import REPORT_PATH, handoff_address, handoff_socket
 from harness import REPOSITORY, released
+from harness.etcd_client import EtcdClient
 from harness.mixed_versions import released_server
 from harness.pki import Authority
 from harness.processes import addresses, eventually
-from harness.provisioned import Machine, connect, install, is_closed, machines
+from harness.provisioned import H2_PREFACE, Machine, connect, install, is_closed, machines
 from tests.kit.requirements import ROOT_USER, requires
 
 NOBODY = 65534
@@ -48,17 +56,56 @@ class RunningProxy:
         except (ssl.SSLError, ConnectionError):
             return False
 
-    def proc(self, name: str) -> str:
-        return Path(f"/proc/{self.process.pid}/task/{self.process.pid}/{name}").read_text()
+    def sockets(self) -> set[str]:
+        return sockets_of(self.process.pid)
 
     def wait_until_known(self, *others: Machine) -> None:
-        urls = {one.url for one in others}
-        eventually(lambda: urls <= {*MemberCache(str(self.cache)).load()}, "the proxy learns the members", 60.0)
+        def is_known() -> bool:
+            return self.cache.exists() and {one.url for one in others} <= {*json.loads(self.cache.read_text())}
+
+        eventually(is_known, "the proxy learns the members", 60.0)
+
+    def shared_sockets(self) -> set[str]:
+        """Return the connections of which both the proxy and its member have a descriptor."""
+        return self.sockets() & sockets_of(self.machine.server.pid)
 
     def hands_over(self) -> bool:
-        """Return whether an open connection needs no thread of the proxy."""
         with self.connect() as connection:
-            return responds(connection) and "Threads:\t1\n" in self.proc("status")
+            return responds(connection) and bool(self.shared_sockets())
+
+    def client(self) -> EtcdClient:
+        files = [(self.machine.certs / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt")]
+        return EtcdClient(f"127.0.0.1:{self.port}", grpc.ssl_channel_credentials(*files))
+
+
+def sockets_of(pid: int) -> set[str]:
+    targets = set()
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets.add(os.readlink(path) if int(path.name) > 2 else "")
+    return {target for target in targets if target.startswith("socket:")}
+
+
+def server_of(connection: ssl.SSLSocket, cluster: list[Machine]) -> Machine:
+    """Return the machine that serves a connection."""
+    assert responds(connection)
+    by_certificate = {ssl.PEM_cert_to_DER_cert((one.certs / "server.crt").read_text()): one for one in cluster}
+    return by_certificate[connection.getpeercert(binary_form=True) or b""]
+
+
+def put(client: EtcdClient) -> int:
+    """Write a key, and return the id of the member that has responded."""
+    response = client.raw("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=b"k").SerializeToString())
+    return rpc_pb2.PutResponse.FromString(response).header.member_id
+
+
+@contextmanager
+def frozen(machine: Machine) -> Iterator[None]:
+    machine.server.pause()
+    try:
+        yield
+    finally:
+        machine.server.resume()
 
 
 def responds(connection: ssl.SSLSocket) -> bool:
@@ -67,12 +114,13 @@ def responds(connection: ssl.SSLSocket) -> bool:
 
 
 @contextmanager
-def proxy_of(machine: Machine, source: Path = REPOSITORY) -> Iterator[RunningProxy]:
+def proxy_of(machine: Machine, source: Path = REPOSITORY, log: int | None = None) -> Iterator[RunningProxy]:
     folder = machine.address.directory
     port, cache = addresses(1, folder / "proxy", proxied=False)[0].client_port, folder / "proxy.json"
     arguments = map(str, (port, machine.url, machine.address.data_dir, cache))
     command = [sys.executable, "-m", "dqlite_py.cli.installer.proxy", *arguments]
-    with subprocess.Popen(command, cwd=folder, env={"PYTHONPATH": str(source)}, start_new_session=True) as process:
+    variables = {"PYTHONPATH": str(source), "DQLITE_PY_CERT_DIR": str(machine.certs)}
+    with subprocess.Popen(command, cwd=folder, env=variables, stderr=log, start_new_session=True) as process:
         try:
             proxy = RunningProxy(machine, process, port, cache)
             eventually(proxy.serves, "the proxy serves", 60.0)
@@ -92,10 +140,133 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
 @pytest.mark.core
 def test_a_connection_to_a_running_member_outlives_the_proxy(lone: Machine) -> None:
     with proxy_of(lone) as proxy:
-        assert "libcrypto" not in proxy.proc("maps")
         connection = proxy.connect()
     with connection:
         assert responds(connection)
+
+
+def test_the_proxy_imports_no_large_module() -> None:
+    program = "import sys, dqlite_py.cli.installer.proxy; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-S", "-c", program], cwd=REPOSITORY, text=True).split()
+    assert {"asyncio", "logging", "dataclasses", "http"}.isdisjoint(modules)
+
+
+@pytest.mark.process
+def test_the_proxy_neither_hides_a_close_nor_leaks_a_descriptor(lone: Machine) -> None:
+    with proxy_of(lone) as proxy:
+        with proxy.connect() as connection, socket.create_connection(("127.0.0.1", proxy.port), 20):
+            connection.sendall(b"\0 is not HTTP")
+            assert is_closed(connection)
+            shared = proxy.shared_sockets()
+        eventually(lambda: len(proxy.sockets()) == 2, "only the listener and the link remain")
+        eventually(lambda: shared.isdisjoint(sockets_of(lone.server.pid)), "the member closes its descriptors")
+        with proxy.connect() as connection:
+            assert responds(connection)
+            lone.server.kill()
+            assert is_closed(connection)
+        lone.start()
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("pair", "body", "status"), [("server", "[]", 200), ("server", "7", 400), ("client", "[]", 404)]
+)
+def test_only_a_member_gets_a_report(lone: Machine, pair: str, body: str, status: int) -> None:
+    with connect(lone.address.client_port, lone.certs / pair) as connection:
+        connection.sendall(
+            f"POST {REPORT_PATH} HTTP/1.1\r\nhost: a\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
+        )
+        assert int(connection.recv(4096).split()[1]) == status
+
+
+@pytest.mark.process
+def test_connections_stay_if_no_other_member_can_serve(tmp_path: Path) -> None:
+    with machines(tmp_path, 2) as (first, second):
+        install([first, second])
+        with proxy_of(first) as proxy, proxy.connect() as connection:
+            proxy.wait_until_known(second)
+            assert responds(connection)
+            with frozen(first):
+                assert not is_closed(connection, 4.0)
+
+
+@pytest.mark.process
+def test_connections_leave_a_frozen_member_and_return_without_an_error(tmp_path: Path) -> None:
+    with machines(tmp_path, 3) as cluster, ExitStack() as stack:
+        install(cluster)
+        local = cluster[-1]
+        with proxy_of(local) as earlier_proxy, closing(earlier_proxy.client()) as client:
+            local_id = put(client)
+            connection = stack.enter_context(earlier_proxy.connect())
+            assert responds(connection)
+        earlier_proxy.cache.unlink(missing_ok=True)
+        os.mkfifo(f"{earlier_proxy.cache}.new")  # saving the list now blocks forever, as on a stalled disk
+        proxy = stack.enter_context(proxy_of(local, log=stack.enter_context(full_pipe())))
+        with frozen(local):
+            assert is_closed(connection)
+            client = stack.enter_context(closing(proxy.client()))
+            assert put(client) != local_id
+            silent = stack.enter_context(proxy.connect())
+            silent.sendall(H2_PREFACE)  # it ignores GOAWAY, so it stays open as one with a watch does
+        deadline_s = time.monotonic() + 120
+        while put(client) != local_id:
+            assert time.monotonic() < deadline_s
+        assert is_closed(silent)
+        eventually(proxy.hands_over, "the proxy leaves the path")
+
+
+@contextmanager
+def full_pipe() -> Iterator[int]:
+    reader, writer = os.pipe()
+    try:
+        os.write(writer, bytes(fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)))
+        yield writer
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("has_old_members", [False, True])
+def test_relayed_connections_leave_a_frozen_member(has_old_members: bool, tmp_path: Path) -> None:
+    with machines(tmp_path, 3) as cluster, ExitStack() as stack:
+        *others, local = cluster
+        for machine in others * has_old_members:
+            machine.runs_as(released_server(released.PREVIOUS))
+        install(cluster)
+        proxy = stack.enter_context(proxy_of(local))
+        proxy.wait_until_known(*others)
+        direct = stack.enter_context(proxy.connect())
+        assert responds(direct)
+        with frozen(local):
+            assert is_closed(direct)
+            relayed = stack.enter_context(proxy.connect())
+            remote = server_of(relayed, cluster)
+            stack.enter_context(frozen(remote))
+        assert is_closed(relayed, 60.0)
+        assert server_of(stack.enter_context(proxy.connect()), cluster) is not remote
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("shares_ca", [False, True])
+def test_a_stranger_at_a_members_address_is_recognized(lone: Machine, shares_ca: bool, tmp_path: Path) -> None:
+    with machines(tmp_path, 1) as (stranger,):
+        if shares_ca:
+            shutil.copytree(lone.certs, stranger.certs, dirs_exist_ok=True)
+            stranger.start()
+        else:
+            install([stranger])
+        files = ProxyFiles(str(lone.address.data_dir), str(tmp_path / "cache"), str(lone.certs), Log())
+        files.refresh()
+        observations: list[Observation] = []
+        probe = Probe(stranger.url, files, observations.append)
+        with ThreadPoolExecutor() as threads:
+            threads.submit(probe.run)
+            try:
+                eventually(lambda: any(one.state is State.STRANGER for one in observations), "the refusal")
+            finally:
+                probe.is_stopped = True
+        assert {one.state for one in observations} <= {State.STRANGER, State.UNREACHABLE}
 
 
 @pytest.mark.process
@@ -149,7 +320,8 @@ def test_the_proxy_serves_through_stops_crashes_and_hangs_of_its_member(seed: in
                     socket.create_connection(("127.0.0.1", proxy.port), 20).close()
                 first.server.kill()
 
-            for fault in Random(seed).sample([first.server.terminate, first.server.kill, hang_until_killed], 3):
+            faults: list[Callable[[], object]] = [first.server.terminate, first.server.kill, hang_until_killed]
+            for fault in Random(seed).sample(faults, 3):
                 fault()
                 with proxy.connect() as relayed:
                     assert responds(relayed)
@@ -180,12 +352,13 @@ def test_a_running_proxy_follows_a_member_of_another_release(is_rollback: bool, 
 
 def test_a_member_list_that_cannot_be_saved_is_used_and_saved_later(tmp_path: Path) -> None:
     path, urls = tmp_path / "missing/proxy.json", ["https://n2:2379"]
-    cache = MemberCache(str(path))
-    cache.store(urls)
-    assert cache.load() == cache.unsaved == urls
+    files = ProxyFiles(str(tmp_path), str(path), str(tmp_path), Log())
+    files.set_urls(urls)
+    files.refresh()
+    assert files.urls == urls
     path.parent.mkdir()
-    cache.store(urls)
-    assert (json.loads(path.read_text()), cache.unsaved) == (urls, None)
+    files.refresh()
+    assert json.loads(path.read_text()) == urls
 
 
 def test_a_direction_that_is_not_read_does_not_block_the_other() -> None:
@@ -194,7 +367,7 @@ def test_a_direction_that_is_not_read_does_not_block_the_other() -> None:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         listener.settimeout(20)
         client = stack.enter_context(socket.create_connection(listener.getsockname(), 20))
-        threads.submit(relay, listener.accept()[0], ["damaged", f"https://127.0.0.1:{listener.getsockname()[1]}"])
+        threads.submit(Relay(listener.accept()[0], ["damaged", f"https://127.0.0.1:{listener.getsockname()[1]}"]).run)
         member = stack.enter_context(listener.accept()[0])
         member.settimeout(20)
         for side in (client, member):

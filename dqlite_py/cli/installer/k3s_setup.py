@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from dqlite_py.cli.installer.k3s_state import DatastoreClient
 
 INSTALLER_URL: Final = "https://get.k3s.io"
+_PROXY_URL: Final = f"https://127.0.0.1:{PROXY_PORT}"
 _DOWNLOAD_TIMEOUT_S: Final = 30.0
 _ELECTION_WAIT_S: Final = 30.0
 _EXTENDED_LISTS: Final = ("disable", "tls-san")
@@ -121,6 +122,8 @@ def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iter
     """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
     layout = settings.layout
     yield _unit_drop_in(k3s, layout, facts.program)
+    if k3s.drop_in_value("datastore-endpoint").split(",")[1:] == [_PROXY_URL]:  # as 0.4.0 and 0.5.0 wrote it
+        yield Step(f"make the proxy the only endpoint in {k3s.drop_in}", partial(_use_only_proxy, k3s))
     secret = secret_of(k3s.drop_in_value("token"))
     if secret and {k3s.configured_secret(), *k3s.saved_secrets()} <= {"", secret}:  # another one may be newer
         yield save_token(k3s, layout, secret)
@@ -135,6 +138,15 @@ def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iter
         yield run("systemctl", "start", f"{ADDRESS_UNIT}.path")
         record = partial(_record_if_missing, settings, k3s)
         yield Step("record k3s's shared settings in the datastore, unless another server has", record)
+
+
+def _use_only_proxy(k3s: K3s) -> None:
+    text = re.sub(r"(?m)^datastore-endpoint:.*", f"datastore-endpoint: {_PROXY_URL}", read_text(k3s.drop_in))
+    write_file(k3s.drop_in, text, 0o600)
+    say(
+        "Until its next start, k3s also connects directly to the local member, and cannot leave it if it hangs. "
+        f"Run `systemctl restart {K3S_UNIT}` on one machine at a time."
+    )
 
 
 def _virtual_ip(facts: Facts, k3s: K3s) -> Iterator[Step]:
@@ -164,9 +176,8 @@ def save_token(k3s: K3s, layout: Layout, secret: str) -> Step:
 
 
 def _drop_ins(k3s: K3s, settings: Settings, program: Program, values: Mapping[str, str]) -> Iterator[Step]:
-    local = settings.local_url.replace("//localhost:", "//127.0.0.1:")
     files = (settings.layout.settings / name for name in ("ca.crt", "client.crt", "client.key"))
-    datastore = zip(DATASTORE_KEYS, (f"{local},https://127.0.0.1:{PROXY_PORT}", *files), strict=True)
+    datastore = zip(DATASTORE_KEYS, (_PROXY_URL, *files), strict=True)
     lines = ["# `dqlite-py service install --k3s` replaces this file. Put your own settings into another one."]
     lines += [f"{key}: {value}" for key, value in datastore]
     lines += [f"{key}{'+' * (key in _EXTENDED_LISTS)}: {json.dumps(value)}" for key, value in values.items() if value]

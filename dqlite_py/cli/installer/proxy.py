@@ -1,198 +1,211 @@
-"""A TCP proxy that passes k3s's connections to the local member, or else relays them to another one.
+"""A TCP proxy that connects k3s to a member that can serve, preferably the local one.
 
-k3s reads its list of endpoints only at its start. Its second endpoint is therefore this proxy,
-which follows the cluster's membership. TLS passes through: every member's certificate is valid for
-127.0.0.1, and the member verifies k3s's certificate.
+TLS passes through: every member's certificate is valid for 127.0.0.1, and the member verifies k3s's
+certificate. The main thread makes all decisions, and never waits for a disk or a member.
 
 The proxy runs on every machine and is usually idle. To save memory, it imports neither asyncio,
-logging nor OpenSSL.
+logging nor dataclasses. It imports nothing after its start, because that would read the disk.
 
 Usage: python -m dqlite_py.cli.installer.proxy PORT LOCAL_URL DATA_DIRECTORY CACHE_FILE
 
-With port 0, the program only keeps the cache file current.
+DQLITE_PY_CERT_DIR names the directory of the member's certificates. With port 0, the program only
+keeps the cache file current; a running proxy of 0.5.0 starts it in that way after an upgrade.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import select
 import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable
 from typing import Final
 
-from dqlite_py.cli.installer.proxy_relay import relay
-from dqlite_py.system.handoff import MAX_MESSAGE_BYTES, handoff_address, handoff_socket, is_same_user
+from dqlite_py.cli.installer.proxy_files import Log, ProxyFiles
+from dqlite_py.cli.installer.proxy_handoff import MemberLink
+from dqlite_py.cli.installer.proxy_probe import Observation, Probe
+from dqlite_py.cli.installer.proxy_relay import Relay
+from dqlite_py.cli.installer.proxy_routing import (
+    SILENCE_S,
+    Health,
+    Route,
+    State,
+    choose_route,
+    is_drained,
+    is_reachable,
+    replacement_for,
+)
+from dqlite_py.system.handoff import REPORT_INTERVAL_S, URGENT_REPORT_INTERVAL_S, Report
 
-RETRY_INTERVAL_S: Final = 2.0
-ACCEPT_RETRY_S: Final = 0.1
+TICK_S: Final = 0.05  # while members are probed
+RETRY_INTERVAL_S: Final = 0.1
+ROUTE_WAIT_S: Final = 1.0  # how long new connections wait for the first response to a probe
 LISTEN_BACKLOG: Final = 1024
+MAX_QUEUED_OBSERVATIONS: Final = 256
 THREAD_STACK_BYTES: Final = 512 << 10  # the default of 8 MiB would exhaust a 32-bit address space
-_SIGKILL: Final = 9
 
 
-def _log(message: str) -> None:
-    with suppress(OSError):  # a broken log must not disconnect k3s
-        sys.stderr.write(f"{message}\n")
-
-
-class Poller:
-    """The child process that asks the cluster for its members.
-
-    It runs the proxy's own command with port 0. Every release maintains the cache file under that
-    command, so it also works after the program's files were upgraded or rolled back.
-    """
-
-    def __init__(self, arguments: Sequence[str]) -> None:
-        isolation = ["-I"] if sys.flags.isolated else []
-        self._command = [sys.executable, *isolation, "-m", "dqlite_py.cli.installer.proxy", "0", *arguments]
-        self._input, _ = os.pipe()  # the other end closes when this process exits
-        self._pid = 0
-        self._next_start_s = 0.0
-
-    def ensure_running(self) -> None:
-        """Start the process unless it runs, or was started only a moment ago."""
-        if self._pid and os.waitpid(self._pid, os.WNOHANG)[0]:
-            self._pid = 0
-        if self._pid or time.monotonic() < self._next_start_s:
-            return
-        self._next_start_s = time.monotonic() + RETRY_INTERVAL_S
-        actions = [(os.POSIX_SPAWN_DUP2, self._input, 0)]
-        try:
-            self._pid = os.posix_spawn(sys.executable, self._command, os.environ, file_actions=actions)
-        except OSError as error:
-            _log(f"cannot update the member list: {error}")
-
-    def stop(self) -> None:
-        """End the process, if it runs."""
-        if self._pid:
-            os.kill(self._pid, _SIGKILL)
-            os.waitpid(self._pid, 0)
-            self._pid = 0
-
-
-class MemberCache:
-    """The other voters' client URLs. They are in a file, because the local member may be down after a reboot."""
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self.unsaved: list[str] | None = None  # a list that could not be written, as on a full disk
-
-    def load(self) -> list[str]:
-        """Return the URLs in the order in which they are tried."""
-        return list(dict.fromkeys([*(self.unsaved or ()), *self._read()]))
-
-    def store(self, urls: list[str]) -> None:
-        """Replace the list. After an error, it remains in ``unsaved``."""
-        try:
-            if urls != self._read():
-                with open(f"{self._path}.new", "w") as file:
-                    json.dump(urls, file)
-                    file.flush()
-                    os.fsync(file)
-                os.replace(file.name, self._path)
-                _log(f"the other members are now: {', '.join(urls) or 'none'}")
-            self.unsaved = None
-        except OSError as error:
-            if urls != self.unsaved:
-                _log(f"cannot save the member list: {error}")
-            self.unsaved = urls
-
-    def _read(self) -> list[str]:
-        try:
-            with open(self._path, "rb") as file:
-                return list(map(str, json.load(file)))
-        except (OSError, TypeError, ValueError):  # the next report replaces a missing or damaged file
-            return []
+def _start_thread(run: Callable[[], None]) -> None:
+    threading.Thread(target=run, daemon=True).start()
 
 
 class Proxy:
-    """Accepts connections. While it is linked to the local member, it has no timer and holds no connection."""
+    """Routes the connections of a listening socket. While the local member serves, it copies no bytes."""
 
-    def __init__(self, local_url: str, data_directory: str, cache: str) -> None:
+    def __init__(self, listener: socket.socket | None, local_url: str, files: ProxyFiles, log: Log) -> None:
+        self._listener = listener
         self._local_url = local_url
-        self._data_directory = data_directory
-        self._cache = MemberCache(cache)
-        self._poller = Poller([local_url, data_directory, cache])
-        self._link: socket.socket | None = None
-        self._events = select.poll()
+        self._files = files
+        self._log = log
+        self._events = select.epoll()
+        self._link = MemberLink(self._events)
+        self._next_link_s = 0.0
+        self._route = Route(local_url)
+        self._reachable_at_s = time.monotonic()  # when the route last led to a reachable member
+        self._members = {local_url: Health()}
+        self._problems: dict[str, str] = {}  # by URL, for the log
+        self._probes: dict[str, Probe] = {}
+        self._observations: deque[Observation] = deque(maxlen=MAX_QUEUED_OBSERVATIONS)
+        self._relays: list[Relay] = []
+        if listener is not None:
+            listener.setblocking(False)
+            self._events.register(listener, select.EPOLLIN)
 
-    def serve(self, listener: socket.socket) -> None:
-        """Serve a listening socket forever."""
-        listener.setblocking(False)
-        self._events.register(listener, select.POLLIN)
-        ready: dict[int, int] = {}
+    def run(self) -> None:
+        """Serve forever."""
+        ready: set[int] = set()
         while True:
-            if self._link is not None and self._link.fileno() in ready:
-                self._receive_members(self._link)
-            if self._link is None and not self._try_link():
-                self._poller.ensure_running()
-            elif self._cache.unsaved is not None and not ready:
-                self._cache.store(self._cache.unsaved)
-            if listener.fileno() in ready:
-                self._accept(listener)
-            is_settled = self._link is not None and self._cache.unsaved is None
-            ready = dict(self._events.poll(None if is_settled else RETRY_INTERVAL_S * 1000))
+            try:
+                self._iterate(ready)
+            except (OSError, RuntimeError) as error:  # no file descriptor or thread is left
+                self._log.write(f"cannot serve a connection: {error}")
+                time.sleep(RETRY_INTERVAL_S)
+            silent_in_s = self._members[self._local_url].failing_since_s - time.monotonic()
+            timeout_s = TICK_S if self._probes else min(max(silent_in_s, TICK_S), SILENCE_S)
+            ready = {descriptor for descriptor, _ in self._events.poll(timeout_s)}
 
-    def _try_link(self) -> bool:
-        with suppress(OSError), handoff_socket() as link:  # the member is down, or its release has no such socket
-            link.connect(handoff_address(self._data_directory))
-            if is_same_user(link):
-                self._link = link.dup()
-                self._events.register(self._link, select.POLLIN)
-                _log("passing new connections to the local member")
-        return self._link is not None
+    def _iterate(self, ready: set[int]) -> None:
+        while self._observations:
+            if (observation := self._observations.popleft()).url in self._probes:
+                self._record(observation)
+        self._follow_link(ready)
+        now_s = time.monotonic()
+        self._relays = [relay for relay in self._relays if not relay.is_finished]
+        self._update_route(now_s)
+        self._move_connections(now_s)
+        self._update_probes(now_s)
+        if self._listener is not None and self._listener.fileno() in ready:
+            self._accept(self._listener, now_s)
 
-    def _receive_members(self, link: socket.socket) -> None:
+    def _follow_link(self, ready: set[int]) -> None:
         try:
-            urls = json.loads(link.recv(MAX_MESSAGE_BYTES))
-        except (OSError, ValueError):  # the message is empty when the member has closed the link
-            _log("lost the local member; relaying new connections")
-            self._events.unregister(link)
-            link.close()
-            self._link = None
-            time.sleep(ACCEPT_RETRY_S)  # a member that closes every link must not cause a busy loop
-        else:
-            self._poller.stop()
-            self._cache.store(urls)
+            if report := self._link.handle_events(ready):
+                self._record(Observation.of(self._local_url, report))
+        except ConnectionError as error:
+            self._record(Observation.failure(self._local_url, str(error)))
+        # The member serves only one proxy, so a process that just maintains the cache leaves it alone.
+        if self._listener is not None and not self._link.is_open and time.monotonic() >= self._next_link_s:
+            self._next_link_s = time.monotonic() + RETRY_INTERVAL_S
+            if self._link.try_open(self._files.link_address):
+                self._members[self._local_url] = Health()
+                self._record(Observation.of(self._local_url, Report("")))  # it is left if no report follows
+                self._log.write("passing new connections to the local member while it can serve")
 
-    def _accept(self, listener: socket.socket) -> None:
+    def _record(self, observation: Observation) -> None:
+        url, state, report, at_s = observation
+        self._members[url] = self._members.get(url, Health(since_s=at_s)).after(state, at_s)
+        self._problems[url] = report.problem
+        # A member that cannot serve may have an outdated list.
+        if report.own_urls and url == self._route.url and (state is State.READY or not self._files.urls):
+            self._files.set_urls([*report.other_urls, *(() if url == self._local_url else report.own_urls)])
+
+    def _update_route(self, now_s: float) -> None:
+        old_url = self._route.url
+        self._route = choose_route(self._route, self._members, now_s, has_relays=bool(self._relays))
+        if is_reachable(self._route.url, self._members):
+            self._reachable_at_s = now_s
+        if self._route.url == old_url:
+            return
+        if self._route.url == self._local_url:
+            self._log.write("returning to the local member")
+        else:
+            problem = self._problems.get(old_url) or "it does not respond"
+            self._log.write(f"{old_url} cannot serve ({problem}); relaying connections to {self._route.url}")
+
+    def _move_connections(self, now_s: float) -> None:
+        used = {self._local_url, *(relay.url for relay in self._relays)} - {self._route.url}
+        failed = {url for url in used if replacement_for(url, self._members, now_s)}
+        if self._local_url in failed:
+            self._link.disconnect_clients()
+        can_serve = self._members.get(self._route.url, Health()).can_serve(now_s)
+        prefers_handoff = self._route.url == self._local_url and self._link.is_open
+        for relay in self._relays:
+            if relay.url in failed:
+                relay.disconnect()
+            elif not can_serve or (relay.url == self._route.url and not prefers_handoff):
+                relay.draining_since_s = None
+            elif relay.draining_since_s is None:
+                relay.draining_since_s = now_s
+            elif is_drained(relay.draining_since_s, relay.active_at_s, now_s):
+                relay.disconnect()
+
+    def _update_probes(self, now_s: float) -> None:
+        """Probe the members that are in use, and all others only while the route's member cannot serve."""
+        is_urgent = not self._members.get(self._route.url, Health()).can_serve(now_s)
+        urls = {self._local_url, self._route.url, *(relay.url for relay in self._relays)}
+        if is_urgent:
+            urls.update(self._files.urls)
+        if self._link.is_open:
+            urls.remove(self._local_url)
+        for url in self._probes.keys() - urls:
+            self._probes.pop(url).is_stopped = True
+            if url != self._local_url:
+                self._members.pop(url, None)
+                self._problems.pop(url, None)
+        for url in urls:
+            if (probe := self._probes.get(url)) is None:
+                probe = Probe(url, self._files, self._observations.append)
+                _start_thread(probe.run)
+                self._probes[url] = probe
+            probe.interval_s = URGENT_REPORT_INTERVAL_S if is_urgent else REPORT_INTERVAL_S
+            probe.draining_ports = [one.source_port for one in self._relays if one.url == url and one.draining_since_s]
+
+    def _accept(self, listener: socket.socket, now_s: float) -> None:
+        if not is_reachable(self._route.url, self._members) and now_s - self._reachable_at_s < ROUTE_WAIT_S:
+            time.sleep(TICK_S)
+            return
         try:
             client, _ = listener.accept()
-            with client:
-                if not self._try_handoff(client):
-                    urls = [self._local_url, *self._cache.load()]
-                    threading.Thread(target=relay, args=(client.dup(), urls), daemon=True).start()
         except (BlockingIOError, ConnectionAbortedError):
             return
-        except (OSError, RuntimeError) as error:  # no file descriptor or thread is left
-            _log(f"cannot serve a connection: {error}")
-            time.sleep(ACCEPT_RETRY_S)
-
-    def _try_handoff(self, client: socket.socket) -> bool:
-        if self._link is None:
-            return False
-        try:
-            socket.send_fds(self._link, [b"c"], [client.fileno()])
-        except OSError:  # the member has just stopped, or its queue is full
-            return False
-        return True
+        if self._route.url == self._local_url and self._link.try_hand_over(client):
+            return
+        # The route's member may have just stopped, and a member that refuses probes may still accept k3s.
+        known = dict.fromkeys([self._route.url, self._local_url, *self._files.urls])
+        with client:
+            if urls := [url for url in known if self._members.get(url, Health()).state is not State.STRANGER]:
+                relay = Relay(client.dup(), urls)
+                _start_thread(relay.run)
+                self._relays.append(relay)
 
 
 def main(port: str, local_url: str, data_directory: str, cache: str) -> None:
-    """Run the proxy on the loopback address or, with port 0, its child process."""
+    """Run the proxy on the loopback address. With port 0, run until standard input closes."""
+    threading.stack_size(THREAD_STACK_BYTES)
+    log = Log()
+    files = ProxyFiles(data_directory, cache, os.environ.get("DQLITE_PY_CERT_DIR", "/etc/dqlite-py"), log)
+    files.refresh()
+    _start_thread(log.run)
+    _start_thread(files.run)
     if int(port):
-        threading.stack_size(THREAD_STACK_BYTES)
         with socket.create_server(("127.0.0.1", int(port)), backlog=LISTEN_BACKLOG) as listener:
-            Proxy(local_url, data_directory, cache).serve(listener)
+            Proxy(listener, local_url, files, log).run()
     else:
-        from dqlite_py.cli.installer.proxy_members import poll_members  # it takes 9 MB of memory
-
-        poll_members(local_url, data_directory, cache)
+        _start_thread(Proxy(None, local_url, files, log).run)
+        sys.stdin.read()
 
 
 if __name__ == "__main__":

@@ -5,9 +5,13 @@ from __future__ import annotations
 import encodings.idna  # noqa: F401 - needed to resolve a host, when an upgrade may have removed the file
 import select
 import socket
+import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
+
+from dqlite_py.system.handoff import shut_down
 
 CONNECT_TIMEOUT_S: Final = 1.5  # a lost SYN is retransmitted after 1 s
 CHUNK_BYTES: Final = 64 << 10
@@ -15,43 +19,73 @@ CHUNK_BYTES: Final = 64 << 10
 DEAD_PEER_TIMEOUT_S: Final = 10
 
 
-def relay(client: socket.socket, urls: Sequence[str]) -> None:
-    """Connect ``client`` to a member until either side closes, and close it. Blocks.
-
-    The client reconnects after a failure.
-    """
-    with client, suppress(OSError), _connect(urls) as member:
-        member.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        member.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_PEER_TIMEOUT_S // 2)
-        member.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        member.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
-        for side in (client, member):
-            side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            side.setblocking(False)
-        _copy_both_ways(client, member)
+def connect(url: str) -> socket.socket:
+    """Return a connection to a member, whose operations time out. Raises OSError and ValueError."""
+    host, _, port = url.partition("//")[2].rstrip("/").rpartition(":")
+    member = socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S)
+    member.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    member.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    member.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_PEER_TIMEOUT_S // 2)
+    member.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    member.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
+    return member
 
 
-def _connect(urls: Sequence[str]) -> socket.socket:
-    for url in urls:
-        host, _, port = url.partition("//")[2].rstrip("/").rpartition(":")
-        with suppress(OSError, ValueError):
-            return socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S)
-    raise ConnectionError("no member accepts connections")
+class Relay:
+    """One relayed connection. It owns ``client``, and ``run`` needs a thread of its own."""
 
+    def __init__(self, client: socket.socket, urls: Sequence[str]) -> None:
+        self._client = client
+        self._urls = urls
+        self._closing = threading.Lock()  # a closed descriptor's number may belong to another connection
+        self.url = urls[0]
+        self.source_port = 0  # by which the member knows the connection
+        self.active_at_s = time.monotonic()
+        self.draining_since_s: float | None = None
+        self.is_finished = False
 
-def _copy_both_ways(first: socket.socket, second: socket.socket) -> None:
-    """Copy until a side closes. Each direction buffers one chunk, and does not wait for the other."""
-    directions = (first, second), (second, first)
-    unsent = {first: b"", second: b""}  # by destination
-    while True:
-        events = select.poll()
-        for side, other in directions:
-            if mask := (select.POLLOUT if unsent[side] else 0) | (0 if unsent[other] else select.POLLIN):
-                events.register(side, mask)
-        events.poll()
-        for source, destination in directions:
-            with suppress(BlockingIOError):
-                chunk = unsent[destination] = unsent[destination] or source.recv(CHUNK_BYTES)
-                if not chunk:
-                    return
-                unsent[destination] = chunk[destination.send(chunk) :]
+    def run(self) -> None:
+        """Connect the client to a member until either side closes. Blocks."""
+        try:
+            with suppress(OSError), self._connect() as member:  # the client reconnects after a failure
+                self.source_port = member.getsockname()[1]
+                self._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                self._client.setblocking(False)
+                member.setblocking(False)
+                self._copy_both_ways(self._client, member)
+        finally:
+            with self._closing:
+                self._client.close()
+            self.is_finished = True
+
+    def disconnect(self) -> None:
+        """End the connection from another thread."""
+        with self._closing:
+            shut_down(self._client)
+
+    def _connect(self) -> socket.socket:
+        for url in self._urls:
+            self.url = url
+            with suppress(OSError, ValueError):
+                return connect(url)
+        raise ConnectionError("no member accepts connections")
+
+    def _copy_both_ways(self, client: socket.socket, member: socket.socket) -> None:
+        """Copy until a side closes. Each direction buffers one chunk, and does not wait for the other."""
+        directions = (client, member), (member, client)
+        unsent = {client: b"", member: b""}  # by destination
+        while True:
+            events = select.poll()
+            for side, other in directions:
+                mask = (select.POLLOUT if unsent[side] else 0) | (0 if unsent[other] else select.POLLIN)
+                if mask or side is client:
+                    events.register(side, mask)
+            if dict(events.poll()).get(client.fileno(), 0) & select.POLLHUP:
+                return
+            self.active_at_s = time.monotonic()
+            for source, destination in directions:
+                with suppress(BlockingIOError):
+                    chunk = unsent[destination] = unsent[destination] or source.recv(CHUNK_BYTES)
+                    if not chunk:
+                        return
+                    unsent[destination] = chunk[destination.send(chunk) :]
