@@ -32,3 +32,22 @@ def test_the_unit_backs_off_only_while_the_server_keeps_failing(machine: Systemd
     assert show("ActiveState") == "inactive"
     machine.check_output(f"chmod 600 {MANIFEST}; systemctl start dqlite-py; systemctl restart dqlite-py")
     assert failures() == 1
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_the_server_returns_after_a_read_only_disk_and_after_a_freeze(machine: SystemdMachine) -> None:
+    def wait_for(text: str) -> None:
+        eventually(lambda: text in machine.check_output("systemctl status dqlite-py || true"), text, 180, 1.0)
+
+    machine.link_program()
+    machine.check_output("mount --mkdir -t tmpfs tmpfs /var/lib/dqlite-py")
+    machine.install_successfully(LONE)
+    remount = "mount -o remount,ro /var/lib/dqlite-py || systemctl kill -s KILL dqlite-py"  # open files prevent it
+    eventually(lambda: machine.run(f"{remount}; [ ! -w /var/lib/dqlite-py ]").returncode == 0, "a read-only disk")
+    wait_for("sleep 60")
+    machine.check_output("mount -o remount,rw /var/lib/dqlite-py")
+    wait_for("active (running)")
+    machine.check_output(f"rm {COUNTER}; systemctl kill -s STOP dqlite-py")
+    wait_for("activating")
+    wait_for("active (running)")

@@ -234,7 +234,7 @@ def test_an_instance_has_its_own_names_ports_and_limits() -> None:
     text = unit(*FIRST, "--instance", "sql")
     lines = {"User=dqlite-py-sql", "CPUWeight=idle", "MemoryMax=512M", "MemorySwapMax=0"}
     assert lines <= {*text.splitlines()}
-    assert "WatchdogSec" not in text
+    assert not any(name in text for name in ("WatchdogSec", "Slice", "OOMScoreAdjust", "IOWeight"))
     assert not re.search(r"(/etc|/var/lib)/dqlite-py(?!-sql)|:23[78]\d", text)
     joined = command("--instance=sql", "--server=https://10.0.0.1:2579", "--token=x", "--address=10.0.0.2")
     assert {"--advertise-client-urls=https://10.0.0.2:2579", "--listen-peer-urls=https://0.0.0.0:2580"} <= {*joined}

@@ -133,3 +133,25 @@ def test_the_proxy_follows_the_members_while_the_local_one_is_down(tmp_path: Pat
         second.power_off()
         eventually(lambda: first.run(PROXIED).returncode == 0, "a write through another member", 60.0)
         refusal(first, f"DQLITE_PY_CERT= DQLITE_PY_KEY= {PROXIED}")
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_an_upgrade_leaves_one_endpoint_and_protects_the_running_units(machine: SystemdMachine) -> None:
+    units, drop_in = f"dqlite-py.service {PROXY_UNIT}", machine.path / f"{CONFIG[1:]}.d/dqlite-py.yaml"
+    machine.link_program()
+    add_idle_k3s(machine)
+    assert "has written nothing" in refusal(machine, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
+    text = drop_in.read_text()
+    assert "datastore-endpoint: https://127.0.0.1:2378\n" in text
+    drop_in.write_text(text.replace("endpoint: ", "endpoint: https://127.0.0.1:2379,"))
+    machine.check_output(f"cd /etc/systemd/system && sed -i /^Slice=/d {units}")
+    machine.check_output(f"systemctl daemon-reload && systemctl restart {units}")
+
+    assert "systemctl restart k3s" in machine.check_output(INSTALL)
+    assert drop_in.read_text() == text
+    for unit in units.split():
+        shown = machine.check_output(f"systemctl show -p ControlGroup,CPUWeight,IOWeight,OOMScoreAdjust {unit}")
+        assert {*shown.split()} == {f"ControlGroup=/{unit}", "CPUWeight=1000", "IOWeight=1000", "OOMScoreAdjust=-999"}
+    insert(machine, 1)
+    machine.check_output(f"{PROXIED} && dqlite-py status")

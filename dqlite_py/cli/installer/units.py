@@ -32,6 +32,14 @@ RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
 RestrictRealtime=yes
 RestrictSUIDSGID=yes
 LockPersonality=yes"""
+# The OOM score is that of the kubelet. systemd ignores each of these settings where a container forbids it.
+_PRIORITY: Final = """\
+# Weights and memory protection count among siblings, and Kubernetes' pods are in a top-level slice.
+Slice=-.slice
+CPUWeight=1000
+IOWeight=1000
+OOMScoreAdjust=-999"""
+_MEMBER_LIMITS: Final = f"WatchdogSec=30\n{_PRIORITY}\nMemoryLow=128M"
 # An instance has no watchdog, because a busy machine may leave it without CPU time.
 _INSTANCE_LIMITS: Final = """\
 # systemd before version 252 ignores the value "idle", and keeps the weight 1.
@@ -116,7 +124,7 @@ WorkingDirectory={layout.state}
 Restart=on-failure
 RestartSec=2
 LimitNOFILE=65536
-{_INSTANCE_LIMITS if layout.instance else "WatchdogSec=30"}
+{_INSTANCE_LIMITS if layout.instance else _MEMBER_LIMITS}
 
 User={layout.name}
 {sandbox}
@@ -128,7 +136,7 @@ WantedBy=multi-user.target
 
 
 def proxy_unit(settings: Settings, program: Program) -> str:
-    """Return the unit of the proxy through which k3s reaches the other members."""
+    """Return the unit of the proxy through which k3s reaches the members."""
     layout, paths = settings.layout, server_paths(settings)
     arguments = (PROXY_PORT, settings.local_url, settings.data_directory, layout.state / "proxy.json")
     own = ServerPaths(paths.state, paths.data, backups=(), outputs=(), inputs=())
@@ -140,9 +148,12 @@ StartLimitIntervalSec=0
 
 [Service]
 ExecStart={unit_word(program.python)} -I -m dqlite_py.cli.installer.proxy {" ".join(map(unit_argument, arguments))}
+Environment={unit_word(f"DQLITE_PY_CERT_DIR={layout.settings}")} MALLOC_ARENA_MAX=1
 Restart=always
-RestartSec=1
+RestartSec=500ms
 LimitNOFILE=65536
+{_PRIORITY}
+MemoryLow=32M
 
 User={layout.name}
 {sandbox}
