@@ -16,7 +16,7 @@ import shutil
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -107,13 +107,18 @@ def earlier_cluster_id(data_mib: int) -> str:
         return str(json.loads(archive.read("manifest.json"))["cluster_id"])
 
 
-def mount_used_disk(address: Address, data_mib: int, ledger: ResourceLedger) -> Path:
+def mount_used_disk(
+    address: Address,
+    data_mib: int,
+    ledger: ResourceLedger,
+    mount: Callable[[Path, int, ResourceLedger], None] = disks.mount_disk,
+) -> Path:
     """Put a new member's data directory on a small disk, and return the root of that disk.
 
     A file outside the data directory takes the space that less than ``LARGE_DATA_MIB`` leaves unused.
     """
     root = address.directory / "disk"
-    disks.mount_disk(root, DISK_MIB * MIB, ledger)
+    mount(root, DISK_MIB * MIB, ledger)
     if data_mib < LARGE_DATA_MIB:
         with (root / "other-files").open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, (LARGE_DATA_MIB - data_mib) * MIB)

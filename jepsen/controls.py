@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from jepsen.nodes.products import THIRD_RELEASE
+from jepsen.nodes.products import FIFTH_RELEASE, THIRD_RELEASE
 
 WATCH_SWAP_EVERY = 7
 LEASE_LATE_S = 60.0
@@ -435,6 +435,13 @@ CONTROLS = {
             "rewind",
             "backup-disk-full",
             release=THIRD_RELEASE,
+        ),
+        Control(
+            "one-full-disk",
+            "one full disk stops the writes of all members",
+            "availability",
+            "sick-disk",
+            release=FIFTH_RELEASE,
         ),
     )
 }

@@ -38,6 +38,7 @@ CORE_PAIRS = tuple(
         "alchemy-bank": ("kill-one",),
         "append": ("lossy", "partition-one-way", "clock-jump"),
         "auth": ("partition-leader", "kill-all", "member"),
+        "availability": ("sick-disk", "sick-process", "sick-link"),
         "databases": ("deposed-leader", "snapshot", "kill-majority"),
         "driver-append": ("kill-one", "partition-leader", "replica-partition", "replica-snapshot"),
         "driver-large": ("pause",),

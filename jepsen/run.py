@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import resource
 import shutil
@@ -158,7 +159,7 @@ class Run:
         joins = kind.needs.released or kind.needs.loses_writes or kind.needs.read_replica or options.aged
         together = options.seed % 2 == 1 and not joins
         lowered = self._workload.lowered_limits
-        server = find_product(options.product, options.fault, together=together, lowered=lowered)
+        server = find_product(options.product, options.fault, together=together, lowered=lowered, seed=options.seed)
         network = choose_network(self._ledger, loopback=options.loopback)
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
         self._ledger.add("folders", str(members))
@@ -278,7 +279,7 @@ class Run:
             self._pause(limit_s, end_s)
             return
         try:
-            while self._pause(longest_s / 2, end_s):
+            while self._pause(longest_s / 2, math.inf if nemesis.is_unfinished else end_s):
                 history.nemesis("start", name)
                 if replica is not None and self._random.random() < REPLICA_OUTAGE_SHARE:
                     replica.kill()

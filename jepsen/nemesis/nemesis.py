@@ -26,6 +26,11 @@ class Nemesis:
         self.random = random
         self.record = record
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the run must continue beyond its time limit, because some kind of fault is still to come."""
+        return False
+
     def start(self) -> Any:
         """Begin the fault."""
         raise AssertionError(f"{self.name} does nothing")

@@ -113,7 +113,7 @@ class Cluster:
         address = self.network.place(name, self._created_count, self.directory / name)
         node = NodeProcess(address, self._ledger)
         node.is_founder, node.is_read_replica = is_founder, is_read_replica
-        node.environment.update(self.product.environment)
+        node.environment.update(self.product.environment_of(self._created_count))
         address.directory.mkdir(parents=True, exist_ok=True)
         self._prepare(node)
         self._created.append(node)

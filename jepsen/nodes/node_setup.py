@@ -6,12 +6,15 @@ import errno
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from harness import aging, released
-from harness.disks import mount_disk
+from harness.cgroups import CpuCgroup, NoCgroup
+from harness.disks import bind, mount_disk, mount_ext4
 from harness.etcd_client import Login
+from harness.faults.syncs import SyncDelay, slow_sync_program
 from harness.ledger import ResourceLedger
 from harness.preload import NoCompiler, compile_library
 from jepsen.nodes import backups
@@ -21,9 +24,10 @@ from jepsen.nodes.clock import WallClock
 from jepsen.nodes.lossy_disk import SOURCE as DISK_SOURCE
 from jepsen.nodes.lossy_disk import LossyDisk
 from jepsen.nodes.process import NodeProcess
-from jepsen.nodes.products import SystemUnderTest
+from jepsen.nodes.products import MIXED, SystemUnderTest
 
 SMALL_DISK_BYTES = 192 * 1024 * 1024
+EXT4_OVERHEAD_BYTES = 20 * 1024 * 1024  # mostly the journal
 BLOCK_BYTES = 4096
 NO_CERTIFICATES = "without TLS there are no certificates"
 WRITES_LOST = "this nemesis loses acknowledged writes, which only `prefix` and `rewind` can check"
@@ -39,6 +43,8 @@ class NemesisNeeds:
     disk_shim: bool = False
     clock_shim: bool = False
     small_disk: bool = False
+    sick_disk: bool = False  # each member has a small ext4 file system, whose syncs can be delayed
+    cpu_limit: bool = False
     packets: bool = False
     certificates: bool = False
     snapshot_count: int | None = None
@@ -56,6 +62,8 @@ class NemesisNeeds:
             disk_shim=self.disk_shim or other.disk_shim,
             clock_shim=self.clock_shim or other.clock_shim,
             small_disk=self.small_disk or other.small_disk,
+            sick_disk=self.sick_disk or other.sick_disk,
+            cpu_limit=self.cpu_limit or other.cpu_limit,
             packets=self.packets or other.packets,
             certificates=self.certificates or other.certificates,
             snapshot_count=min(counts) if counts else None,
@@ -75,24 +83,35 @@ def why_cannot_run(
         return f"{product.name} bypasses libc, so the fault library cannot be preloaded"
     if needs.certificates and not secure:
         return NO_CERTIFICATES
-    if (needs.small_disk or needs.backups_on_data_disk) and os.geteuid() != 0:
+    if (needs.small_disk or needs.sick_disk or needs.backups_on_data_disk) and os.geteuid() != 0:
         return "mounting a small disk needs root"
     if needs.packets and not can_lose_packets:
         return "packets can be lost only between network namespaces"
     if needs.read_replica and (product.has_witness or not product.has_read_replicas):
         return f"{product.name} does not run with a read replica"
     if needs.released:
-        if product.name != "dqlite":
+        if product.name not in ("dqlite", MIXED):
             return f"there is no released version of {product.name} here"
         try:
             released.source(needs.released)
         except released.NotInClone as reason:
             return str(reason)
+    return _missing_tool(needs)
+
+
+def _missing_tool(needs: NemesisNeeds) -> str | None:
+    if needs.sick_disk and not (Path("/dev/loop-control").exists() and shutil.which("mkfs.ext4")):
+        return "a sick disk needs loop devices and mkfs.ext4"
     sources = [DISK_SOURCE] * needs.disk_shim + [CLOCK_SOURCE] * needs.clock_shim
     try:
         for source in sources:
             compile_library(source)
-    except NoCompiler as reason:
+        if needs.sick_disk:
+            slow_sync_program()
+        if needs.cpu_limit:
+            with closing(ResourceLedger.claim()) as ledger:
+                CpuCgroup(f"jepsen-probe-{ledger.slot}", 1.0, ledger)
+    except (NoCompiler, NoCgroup) as reason:
         return str(reason)
     return None
 
@@ -107,6 +126,8 @@ class NodeSetup:
     login: Login | None = None
     is_aged: bool = False
     disks: dict[str, LossyDisk] = field(default_factory=dict)
+    mount_points: dict[str, Path] = field(default_factory=dict)  # of the sick disks
+    sync_delays: dict[str, SyncDelay] = field(default_factory=dict)
     clocks: dict[str, WallClock] = field(default_factory=dict)
 
     @property
@@ -129,7 +150,10 @@ class NodeSetup:
             node.client_files = self.certificates.client_files()
         if node.is_founder:
             return
-        self._mount_disk(node)
+        if self.needs.sick_disk:
+            self._mount_sick_disk(node)
+        else:
+            self._mount_disk(node)
         if self.needs.backups and not node.is_read_replica:
             node.flags = [*node.flags, *backups.attach(node.address)]
         preload: list[str] = []
@@ -149,6 +173,18 @@ class NodeSetup:
         if preload:
             node.environment["LD_PRELOAD"] = ":".join(preload)
 
+    def _mount_sick_disk(self, node: NodeProcess) -> None:
+        address = node.address
+        if self.is_aged:
+            disk = aging.mount_used_disk(address, self.aged_data_mib, self.ledger, _mount_ext4_with_space)
+        else:
+            disk = address.directory / "disk"
+            _mount_ext4_with_space(disk, SMALL_DISK_BYTES, self.ledger)
+            bind(disk / "data", address.data_dir, self.ledger)
+        syncs = SyncDelay(address.directory / "sync-delay")
+        node.launcher = syncs.launcher
+        self.mount_points[node.name], self.sync_delays[node.name] = disk, syncs
+
     def _mount_disk(self, node: NodeProcess) -> None:
         """Give a member a small disk if the run needs one, and link the directories that belong on it."""
         address = node.address
@@ -165,6 +201,10 @@ class NodeSetup:
         for link in links:
             (disk / link.name).mkdir(0o700)
             link.symlink_to(disk / link.name)
+
+
+def _mount_ext4_with_space(directory: Path, space_bytes: int, ledger: ResourceLedger) -> None:
+    mount_ext4(directory, space_bytes + EXT4_OVERHEAD_BYTES, ledger)
 
 
 def free_bytes(directory: Path) -> int:

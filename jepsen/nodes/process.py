@@ -126,7 +126,7 @@ class NodeProcess(ServerProcess):
         self.after_kill()
 
     def retire(self) -> None:
-        """Kill the process of a removed member. An earlier exit does not count as a crash."""
+        """Kill the process of a member that may have stopped, such as a removed one. Its exit is no crash."""
         self._exit_expected = True
         self.kill()
 

@@ -6,15 +6,17 @@ bug in a checker.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from harness import released
+from harness import REPOSITORY, released
 from harness.products import DebianEtcd, Dqlite, EarlierDqlite, Etcd, Options, Product
 
 SECRET = "jepsen-token"
 WITH_WITNESS = "dqlite-witness"
+MIXED = "dqlite-mixed"
 RELEASE = "dqlite-released"
 THIRD_RELEASE = "dqlite-0.3.0"
 FOURTH_RELEASE = "dqlite-0.4.0"
@@ -26,7 +28,7 @@ RELEASE_COMMITS = {
     FIFTH_RELEASE: released.FIFTH,
 }
 """The releases that show whether a checker finds a known defect."""
-PRODUCT_NAMES = ("dqlite", WITH_WITNESS, *RELEASE_COMMITS, Etcd.name, DebianEtcd.name)
+PRODUCT_NAMES = ("dqlite", WITH_WITNESS, MIXED, *RELEASE_COMMITS, Etcd.name, DebianEtcd.name)
 SERVER_OPTIONS = Options(heartbeat_ms=100, election_ms=1000, snapshot_count=10_000)
 """The server settings that a run starts from."""
 
@@ -42,6 +44,16 @@ class SystemUnderTest:
     uses_libc: bool
     serves_sql: bool
     has_witness: bool = False  # the last member is a witness
+    mixed_with: str = ""  # the commit of a release that every second member runs
+    released_parity: int = 0  # of the numbers of those members
+
+    def environment_of(self, number: int) -> dict[str, str]:
+        """Return the variables to add for the member with this number."""
+        environment = dict(self.environment)
+        if self.mixed_with and number % 2 == self.released_parity:
+            environment |= released.environment(self.mixed_with)
+            environment["PYTHONPATH"] += f"{os.pathsep}{REPOSITORY}"  # for ``jepsen.controls``
+        return environment
 
     @property
     def has_read_replicas(self) -> bool:
@@ -71,12 +83,13 @@ def _etcd(server: Etcd | DebianEtcd) -> SystemUnderTest:
 
 
 def find_product(
-    name: str, fault: str | None = None, *, together: bool = False, lowered: Sequence[str] = ()
+    name: str, fault: str | None = None, *, together: bool = False, lowered: Sequence[str] = (), seed: int = 0
 ) -> SystemUnderTest:
     """Return a system under test by name, optionally with the deliberate defect ``fault``.
 
     With ``together``, this project's members bootstrap from a shared list, as etcd's always do.
     ``lowered`` names the limits of this project's server to reduce; see ``jepsen.controls``.
+    In a mixed cluster, ``seed`` decides which members run the previous release.
 
     Raises ValueError for an unknown name, and FileNotFoundError or NotInClone for a missing product.
     """
@@ -88,6 +101,9 @@ def find_product(
         return _dqlite(title, PatchedDqlite([*lowered, *faults], together=together), PatchedDqlite(faults).program)
     if fault is not None:
         raise ValueError("only this project's server has builds with faults")
+    if name == MIXED:
+        checkout = _dqlite(name, PatchedDqlite(lowered, together=together), Dqlite.program)
+        return replace(checkout, mixed_with=released.PREVIOUS, released_parity=seed // 2 % 2)
     if name in RELEASE_COMMITS:
         server = EarlierDqlite(released.source(RELEASE_COMMITS[name]))
         return _dqlite(name, server, server.program)

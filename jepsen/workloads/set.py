@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 
 from harness.etcd_client import EtcdClient
@@ -33,15 +33,23 @@ class Sets(Workload):
     def step(self, session: Session) -> None:
         random = session.random
         if random.random() < 0.7:
-            element = next(self._elements)
-            group = element // ELEMENTS_PER_SET * SETS_AT_ONCE + element % SETS_AT_ONCE
-            with self._lock:
-                self._last_set = max(self._last_set, group)
-            _add(session, f"s{group}", element)
+            name, element = self.next_element()
+            session.perform("add", add_element(name, element), key=name, value=element)
         else:
-            lowest = max(0, self._last_set - 2 * SETS_AT_ONCE + 1)
-            name = f"s{random.randint(lowest, self._last_set)}"
-            _read(session, name, serializable=random.random() < 0.25)
+            _read(session, self.recent_set(random), serializable=random.random() < 0.25)
+
+    def next_element(self) -> tuple[str, int]:
+        """Return the name of a set, and a new element for it."""
+        element = next(self._elements)
+        group = element // ELEMENTS_PER_SET * SETS_AT_ONCE + element % SETS_AT_ONCE
+        with self._lock:
+            self._last_set = max(self._last_set, group)
+        return f"s{group}", element
+
+    def recent_set(self, random: Random) -> str:
+        """Return the name of a set that is being filled, or was filled last."""
+        lowest = max(0, self._last_set - 2 * SETS_AT_ONCE + 1)
+        return f"s{random.randint(lowest, self._last_set)}"
 
     def close(self, session: Session) -> None:
         for group in range(self._last_set + 1):
@@ -53,19 +61,29 @@ class Sets(Workload):
         return [check_sets(operations)]
 
 
-def _add(session: Session, name: str, element: int) -> None:
+def add_element(
+    name: str, element: int, value: bytes = b"", timeout_s: float = TIMEOUT_S
+) -> Callable[[EtcdClient], Reply]:
+    """Return the call that adds an element to a set."""
+
     def call(client: EtcdClient) -> Reply:
-        response = client.put(f"{name}/{element}".encode(), b"", timeout_s=TIMEOUT_S)
+        response = client.put(f"{name}/{element}".encode(), value, timeout_s=timeout_s)
         return Reply(element, {"revision": response.header.revision})
 
-    session.perform("add", call, key=name, value=element)
+    return call
 
 
-def _read(session: Session, name: str, *, serializable: bool) -> Reply | None:
+def read_set(name: str, *, serializable: bool = False, timeout_s: float = TIMEOUT_S) -> Callable[[EtcdClient], Reply]:
+    """Return the call that reads the elements of a set."""
+
     def call(client: EtcdClient) -> Reply:
-        response = client.prefix(f"{name}/".encode(), serializable=serializable, keys_only=True, timeout_s=TIMEOUT_S)
+        response = client.prefix(f"{name}/".encode(), serializable=serializable, keys_only=True, timeout_s=timeout_s)
         elements = [int(kv.key.rpartition(b"/")[2]) for kv in response.kvs]
         return Reply(elements, {"revision": response.header.revision})
 
+    return call
+
+
+def _read(session: Session, name: str, *, serializable: bool) -> Reply | None:
     extra = {"serializable": True} if serializable else None
-    return session.perform("read", call, key=name, extra=extra, reads_only=True)
+    return session.perform("read", read_set(name, serializable=serializable), key=name, extra=extra, reads_only=True)
