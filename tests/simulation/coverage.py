@@ -48,6 +48,8 @@ COVERAGE_EVENTS = (
     "bits rotten",
     "database files replaced",
     "slow disks",
+    "stalled disks",
+    "applied entries lost",
     "disks vanished",
     "old disks put back",
     "old disks noticed",

@@ -41,6 +41,7 @@ class Nemesis:
             (self.flip_bit, 2),
             (self.rot_page, 2),
             (self.slow_disk, 2),
+            (self.stall_disk, 3),
             (self.isolate, 4),
             (self.cut_one_way, 3),
             (self.pause, 2),
@@ -295,6 +296,27 @@ class Nemesis:
         victim._workers.latency_s = latency
         await asyncio.sleep(self.rng.uniform(1.0, 6.0))
         victim._workers.latency_s = quick_jobs
+
+    async def stall_disk(self, victim: SimServer) -> None:
+        """Stall a disk, or make it very slow, for a long time. Often cut the power before it recovers.
+
+        Sometimes only the log waits, so that a checkpoint could overtake it.
+        """
+        self.world.coverage.hit("stalled disks")
+        loop, duration_s = asyncio.get_running_loop(), self.rng.uniform(2.0, 15.0)
+        end_s, job_s = loop.time() + duration_s, self.rng.choice((1.0, 3.0, duration_s, duration_s))
+        threads = self.rng.choice((("raft-log",), ("raft-log", "files", "-checkpoint")))
+
+        def latency(rng: random.Random, name: str) -> float:
+            wait_s = min(job_s, end_s - loop.time()) if name.endswith(threads) else 0.0
+            return max(0.0, wait_s) + quick_jobs(rng, name)
+
+        victim._workers.latency_s = latency
+        await asyncio.sleep(duration_s)
+        if self.rng.random() < 0.5:
+            if victim.replica.applied_index > victim.log.last_index():
+                self.world.coverage.hit("applied entries lost")
+            await self.crash(victim)
 
     # --- the network -----------------------------------------------------------------------------
     async def isolate(self, victim: SimServer) -> None:
