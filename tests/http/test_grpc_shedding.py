@@ -61,9 +61,55 @@ class Store:
         return self.load(peer, 2 * CAPACITY_PER_S * seconds, seconds, **options)
 
 
-def play(seed, loads, *, sheds=True):
+class GroupCommitStore(Store):
+    """Commits the waiting calls together. A batch takes CPU time for each call, and one sync."""
+
+    sync_s, call_cpu_s, max_batch_calls = 0.0, 0.0, 512
+
+    def __init__(self, seed, *, sheds):
+        super().__init__(seed, sheds=sheds)
+        self._waiting, self._is_busy = [], False
+
+    async def _write(self, request, _call):
+        self._waiting.append(committed := asyncio.get_running_loop().create_future())
+        if not self._is_busy:
+            self._commit([])
+        await committed
+        await asyncio.sleep(self.sync_s)  # the member that responds syncs too
+        self.executed.add(request)
+        return request
+
+    def _commit(self, batch):
+        for committed in batch:
+            if not committed.done():
+                committed.set_result(None)
+        waiting = [one for one in self._waiting if not one.done()]
+        batch, self._waiting = waiting[: self.max_batch_calls], waiting[self.max_batch_calls :]
+        self._is_busy = bool(batch)
+        if batch:
+            taken_s = (self.sync_s + len(batch) * self.call_cpu_s) * self.random.uniform(0.9, 1.1)
+            asyncio.get_running_loop().call_later(taken_s, self._commit, batch)
+
+
+class DistantStore(Store):
+    """Delays each call by a time that does not depend on the load."""
+
+    delay_range_s = 0.7, 1.05
+
+    async def _write(self, request, _call):
+        self.executed.add(request)
+        await asyncio.sleep(self.random.uniform(*self.delay_range_s))
+        return request
+
+
+async def change(store, after_s, **values):
+    await asyncio.sleep(after_s)
+    vars(store).update(values)
+
+
+def play(seed, loads, *, sheds=True, kind=Store):
     """Run the loads that ``loads(store, peer, other_peer)`` returns, and return their counts."""
-    store, counts = Store(seed, sheds=sheds), []
+    store, counts = kind(seed, sheds=sheds), []
 
     async def scene(site):
         counts.extend(await asyncio.gather(*loads(store, await site.connect(), await site.connect())))
@@ -160,3 +206,55 @@ def test_the_messages_of_refused_calls_do_not_count_as_a_flood():
     _, flood, later = play(1, loads)
     assert flood[Code.RESOURCE_EXHAUSTED] > 10_900
     assert later == {Code.OK: 1}
+
+
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_slow_syncs_cause_no_refusal(seed):
+    def loads(store, peer, _other):
+        yield store.load(peer, 35 * store.random.randint(8, 25), 35, 5.0)
+        for after_s, range_s in ((0, (0.2, 1.5)), (5, (1.8, 2.2)), (12, (1.8, 3.0)), (20, (0.2, 1.5))):
+            yield change(store, after_s, sync_s=store.random.uniform(*range_s))
+
+    assert play(seed, loads, kind=GroupCommitStore)[0].keys() == {Code.OK, Code.DEADLINE_EXCEEDED}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("bottleneck", ["cpu", "full batches"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_calls_that_wait_for_cpu_time_or_behind_other_batches_are_shed(seed, bottleneck):
+    capacity_per_s, seconds = 15, 60
+
+    def loads(store, peer, _other):
+        store.max_batch_calls = store.random.randint(2, 8)
+        if bottleneck == "cpu":
+            store.call_cpu_s = 1 / capacity_per_s
+        else:
+            store.sync_s = store.max_batch_calls / capacity_per_s
+        return [store.load(peer, round(store.random.uniform(1.5, 3) * capacity_per_s * seconds), seconds, 5.0)]
+
+    assert play(seed, loads, kind=GroupCommitStore)[0][Code.OK] > 0.7 * capacity_per_s * seconds
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", SEEDS)
+def test_limits_that_do_not_lower_the_latency_end_and_become_rare(seed):
+    def loads(store, peer, _other):
+        return store.load(peer, 450, 15), store.load(peer, 900, 30, after_s=15)
+
+    early, late = play(seed, loads, kind=DistantStore)
+    assert early[Code.RESOURCE_EXHAUSTED]
+    assert late[Code.RESOURCE_EXHAUSTED] < 0.15 * late.total()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_refusals_end_soon_after_calls_are_in_time_again(seed):
+    def loads(store, peer, _other):
+        delay_s = store.random.uniform(0.1, 0.9)
+        yield store.load(peer, 300, 10)
+        yield store.load(peer, 90, 3, after_s=10)
+        yield change(store, store.random.uniform(2, 4), delay_range_s=(0.9 * delay_s, delay_s))
+
+    assert play(seed, loads, kind=DistantStore)[1] == {Code.OK: 90}

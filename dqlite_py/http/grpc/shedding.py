@@ -3,6 +3,9 @@
 A queue that is longer than its clients' timeouts always serves the calls that are about to expire, so none
 succeeds in time. Only the client port sees the whole queue: it includes the calls whose messages still wait
 for flow control in the client.
+
+Refusals shorten a queue, but not a disk's sync. A call that waited for a few slow batches therefore starts no
+limit, and a limit ends unless it lowers the latency.
 """
 
 from __future__ import annotations
@@ -17,6 +20,12 @@ MIN_SERVED_CALLS: Final = 16  # fewer successes within a timeout say little abou
 # The limit starts at this share of the calls that succeed within one timeout. Refusals take capacity too.
 _INITIAL_SHARE: Final = 1 / 3
 _GROWTH_PER_SUCCESS: Final = 1 / 20
+_GROWTH_PER_QUICK_SUCCESS: Final = 1 / 5
+_QUICK_AGE: Final = 0.5  # of the timeout; a new limit should lead to ``_INITIAL_SHARE``
+_TRIAL_TIMEOUTS: Final = 2  # a new limit ends after this many timeouts without a quick success
+_MAX_BACKOFF_TIMEOUTS: Final = 32
+_MAX_BATCH_CPU_S: Final = 0.5  # a batch that takes longer waits for a disk or for the network
+_FULL_BATCH_CALLS: Final = 512  # more calls than this queue behind each other, however slow the batches are
 _IDLE_STEPS: Final = 4
 _MIN_EXPIRED_AGE: Final = 0.75  # of the timeout; a client's reset can arrive before the server's timer fires
 
@@ -26,14 +35,18 @@ class CallWindow:
 
     There is no limit before that, so a connection whose calls all meet their deadlines gets no
     refusal, even if those of other connections expire. Each success raises the limit, and it ends when no
-    call was refused for one timeout, or none was open for a quarter of it.
+    call was refused for one timeout, or none was open for a quarter of it. It also ends if it makes no call
+    quick. The next limit must then wait, and longer after each such failure.
     """
 
     __slots__ = (
+        "_backoff_ends_s",
+        "_backoff_timeouts",
         "_idle_timer",
         "_refused_s",
         "_resumed_s",
         "_served_s",
+        "_trial_ends_s",
         "limit",
         "limited_s",
         "open_calls",
@@ -48,6 +61,9 @@ class CallWindow:
         self._refused_s = self._served_s = -math.inf
         self._idle_timer: asyncio.TimerHandle | None = None
         self._resumed_s = -math.inf  # the first success after a pause
+        self._trial_ends_s = math.inf  # finite from the lowering of the limit until a quick success
+        self._backoff_ends_s = -math.inf
+        self._backoff_timeouts = 0
 
     def refuses(self, now_s: float, timeout_s: float) -> bool:
         """Decide on a new call. Without a ``limit``, the caller can skip this."""
@@ -55,7 +71,11 @@ class CallWindow:
             self._idle_timer.cancel()
             self._idle_timer = None
         if now_s - self._refused_s > timeout_s:
-            self.limit = math.inf
+            self.limit = self._trial_ends_s = math.inf
+        elif now_s > self._trial_ends_s:
+            self.limit = self._trial_ends_s = math.inf
+            self._backoff_ends_s = now_s + self._backoff_timeouts * timeout_s
+            self._backoff_timeouts = min(4 * self._backoff_timeouts + 4, _MAX_BACKOFF_TIMEOUTS)
         if self.open_calls < self.limit:
             return False
         self._refused_s = now_s
@@ -65,11 +85,15 @@ class CallWindow:
         """Record the end of an admitted call. ``served_before`` is the value of ``served_calls`` at its start."""
         self.open_calls -= 1
         if code is Code.OK:
-            if now_s - self._served_s > timeout_s / 2:
+            if now_s - self._served_s > timeout_s / 4 and self._is_paused(now_s, timeout_s):
                 self._resumed_s = now_s
             self._served_s = now_s
             self.served_calls += 1
-            self.limit += _GROWTH_PER_SUCCESS
+            if age_s < _QUICK_AGE * timeout_s:
+                self.limit += _GROWTH_PER_QUICK_SUCCESS
+                self._trial_ends_s, self._backoff_ends_s, self._backoff_timeouts = math.inf, -math.inf, 0
+            else:
+                self.limit += _GROWTH_PER_SUCCESS
         elif code in (Code.DEADLINE_EXCEEDED, Code.CANCELLED) and age_s >= _MIN_EXPIRED_AGE * timeout_s:
             self._on_expired(now_s, now_s - age_s, timeout_s, self.served_calls - served_before)
         if not self.open_calls and self.limit < math.inf:
@@ -83,15 +107,23 @@ class CallWindow:
         if steps:
             self._idle_timer = asyncio.get_running_loop().call_later(step_s, self._end_limit_after, steps - 1, step_s)
         else:
-            self.limit = math.inf
+            self.limit = self._trial_ends_s = math.inf
+
+    def _is_paused(self, now_s: float, timeout_s: float) -> bool:
+        """Return whether the last success is too long ago for a queue that refusals could shorten."""
+        pause_s = now_s - self._served_s
+        is_batch_slow = pause_s > max(timeout_s / 4, _MAX_BATCH_CPU_S) and self.open_calls < _FULL_BATCH_CALLS
+        return is_batch_slow or pause_s > timeout_s / 2
 
     def _on_expired(self, now_s: float, started_s: float, timeout_s: float, served_meanwhile: int) -> None:
-        """Lower the limit if a queue has made the call late, and not a stall or an election."""
-        has_stalled = now_s - self._served_s > timeout_s / 2 or self._resumed_s - started_s > timeout_s / 2
+        """Lower the limit if a queue has made the call late, and not a slow disk, a stall or an election."""
+        has_stalled = self._is_paused(now_s, timeout_s) or self._resumed_s - started_s > timeout_s / 2
         is_queue_long = MIN_SERVED_CALLS <= served_meanwhile < 2 * self.open_calls
-        if started_s > self.limited_s and not has_stalled and (is_queue_long or self.limit < math.inf):
+        is_due = started_s > self.limited_s and now_s > self._backoff_ends_s
+        if is_due and not has_stalled and (is_queue_long or self.limit < math.inf):
             self.limit = max(served_meanwhile, MIN_SERVED_CALLS) * _INITIAL_SHARE
             self.limited_s = self._refused_s = now_s
+            self._trial_ends_s = min(self._trial_ends_s, now_s + _TRIAL_TIMEOUTS * timeout_s)
 
 
 class CallWindows:
