@@ -248,8 +248,10 @@ class BatchRunner:
         """Roll back the interactive transaction."""
         transaction_memory.release_wal_frame_memory(self._wal)
         self._wal.frame_limit = NO_LIMIT
-        roll_back_transaction(self._writers.current)
-        self._writers.end_transaction(is_committed=False)
+        try:
+            roll_back_transaction(self._writers.current)
+        finally:
+            self._writers.end_transaction(is_committed=False)
 
     # --- running a batch --------------------------------------------------------------------------
     def _attempt_with_savepoints(

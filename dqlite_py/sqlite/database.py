@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -404,7 +404,7 @@ class Database:
         connections closed until they are needed. No commit is lost.
         """
         while self._abandoned.holders and not self._closed:
-            self.abort_transaction()
+            self._abort_before_reopening()
             try:
                 with self._checkpoint_lock():
                     was_open = self._connections is not None
@@ -482,7 +482,7 @@ class Database:
     @property
     def size_bytes(self) -> int:
         """The database size in bytes, including changes that Raft has not committed. Thread-safe."""
-        return self._index.frame_and_page_count()[1] * self.page_size or self._file.xFileSize()
+        return self._index.frame_and_page_count()[1] * self.page_size or self.file_size_bytes
 
     @property
     def file_size_bytes(self) -> int:
@@ -776,11 +776,21 @@ class Database:
         return BatchOutcome([], batch, self._position)
 
     def abort_transaction(self) -> None:
-        """Roll back the interactive transaction, if one is open."""
+        """Roll back the interactive transaction, if one is open.
+
+        SQLite then reads the first page again, which can raise apsw.Error. The transaction ends regardless.
+        """
         before, self._transaction_start = self._transaction_start, None
         if before is not None:
-            self._require_connections().runner.rollback()
-            self._finish_transaction(before, False)
+            try:
+                self._require_connections().runner.rollback()
+            finally:
+                self._finish_transaction(before, False)
+
+    def _abort_before_reopening(self) -> None:
+        """Roll back the open transaction. A damaged first page is reported when the connections are reopened."""
+        with suppress(DamagedPageError):
+            self.abort_transaction()
 
     # --- rollback and WAL restart -----------------------------------------------------------------
     def rollback_to_committed(self) -> WalPosition:
@@ -791,7 +801,7 @@ class Database:
         attempt succeeds. All connections are reopened, so no prepared statement survives.
         """
         if self._connections is not None:
-            self.abort_transaction()
+            self._abort_before_reopening()
         committed = self._committed
         if committed.generation != self._wal.generation:
             raise InvariantBroken(detail=f"commit position {committed} belongs to an older WAL generation")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
+import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.journal import base_index
 from dqlite_py.journal.checksum_file import ChecksumFile
@@ -210,3 +211,32 @@ def test_the_files_of_the_first_release_get_checksums(tmp_path: Path) -> None:
         assert len(found) == next(numbers) == 2 * PUTS
         assert b"damaged" not in member.log()
         assert not kept(member)
+
+
+@pytest.mark.parametrize(
+    "ending",
+    ["ROLLBACK", *(pytest.param(one, marks=pytest.mark.long) for one in ("conflict", "close", "leader change"))],
+)
+def test_a_rollback_that_finds_the_first_page_damaged_starts_a_repair(ending: str) -> None:
+    with Cluster() as cluster:
+        leader = cluster.start().wait_leader()
+        url = f"dqlite://{leader.address.client}/shop?create=true"
+        with closing(dqlite_py.connect(url, autocommit=True)) as connection:
+            connection.executescript(f"{SHOP} INSERT INTO item VALUES (zeroblob(50000))")
+            check(leader.client, checkpoint=True)
+            connection.execute("BEGIN IMMEDIATE")
+            connection.execute("DELETE FROM item")  # freeing pages changes the first one
+            with file_of(leader, "sqlite", "shop*").open("r+b") as file:
+                file.seek(PAGE_BYTES // 2)
+                file.write(b"\xff")
+            if ending == "ROLLBACK":
+                connection.execute(ending)
+            elif ending == "conflict":
+                with pytest.raises(dqlite_py.DatabaseError):
+                    connection.execute("INSERT OR ROLLBACK INTO visit (rowid) VALUES (1)")
+            elif ending == "leader change":
+                cluster.move_leader_to(next(one for one in cluster.members if one is not leader))
+        eventually(lambda: scrape(leader).of("dqlite_database_files_replaced_total"), "a repair")
+        with closing(dqlite_py.connect(url, autocommit=True, timeout=60)) as connection:
+            connection.execute("INSERT INTO item VALUES ('later')")
+            assert connection.execute("SELECT count(*) FROM item").fetchall() == [(3,)]

@@ -23,7 +23,7 @@ def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:
         undo = slow_down(member, "app-writer", 0.5)
         reading = [asyncio.ensure_future(rows(member, "app")) for _ in range(100)]
         await asyncio.sleep(0.1)
-        assert len(hosted.writer._jobs) <= 1  # type: ignore[attr-defined]
+        assert len(hosted.writer._worker._jobs) <= 1  # type: ignore[attr-defined]
         reading.pop(0).cancel()  # the other readers still need the database
         undo()
         assert await asyncio.gather(*reading) == [["x"]] * len(reading)

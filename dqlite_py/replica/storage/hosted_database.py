@@ -43,6 +43,7 @@ from dqlite_py.replica.storage.reader_threads import ReaderThreads
 from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
 from dqlite_py.sqlite.readers import ReadCancellation
+from dqlite_py.sqlite.writer_thread import WriterThread
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")
@@ -158,7 +159,7 @@ class HostedDatabase:
         self._opening: asyncio.Future[None] | None = None
         self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
         self._leaving: asyncio.Future[None] | None = None  # see ``leave_abandoned_locks``
-        self.writer: Worker = workers.create_worker(f"{record.name}-writer")
+        self.writer: Worker = WriterThread(workers.create_worker(f"{record.name}-writer"), database.path)
         self.checkpoint_worker: Worker = FailStopWorker(workers.create_worker(f"{record.name}-checkpoint"))
         self.readers = ReaderThreads(record.name, database, workers, limits, is_primary=machine.has_derived_state)
         # One slot for each read on a caller's thread. The primary database allows no such reads.

@@ -183,9 +183,10 @@ class WriteLockScheduler:
 
         def done(ended: asyncio.Future[None]) -> None:
             error = None if ended.cancelled() else ended.exception()
-            if error is not None:  # pragma: no cover - SQLite error
+            if error is not None:
                 self.tasks.fail(error)
-            elif transaction is self.current_transaction:  # pragma: no branch - concurrent rollback
+            has_ended = error is None or isinstance(error, CorruptFile)
+            if has_ended and transaction is self.current_transaction:  # pragma: no branch - concurrent rollback
                 # Otherwise the pipeline was stopped meanwhile.
                 self.current_transaction = None
                 self._run_next_batch()
