@@ -255,6 +255,10 @@ class NoLeader(RequestRefused):
     """No leader is known; the request was not sent anywhere."""
 
 
+class DatabasesDiscarded(NoLeader):
+    """This server has no data until it has received a snapshot. Callers react as if it had no leader."""
+
+
 class NotLeader(RequestRefused):
     """The operation must be sent to the leader."""
 

@@ -36,6 +36,10 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     ),
     # the cluster cannot serve requests now
     errors.NoLeader: (Code.UNAVAILABLE, "etcdserver: no leader"),
+    errors.DatabasesDiscarded: (
+        Code.UNAVAILABLE,
+        "dqlite: this server has no data until it has received a snapshot: connect to another server",
+    ),
     errors.PeerUnreachable: (Code.UNAVAILABLE, "etcdserver: no leader"),
     errors.ReadInterrupted: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.ReadOvertaken: (Code.UNAVAILABLE, "etcdserver: request timed out"),
@@ -184,6 +188,7 @@ REASON_BY_ERROR: dict[type, Reason.ValueType] = {
     errors.ReadInterrupted: Reason.TIMED_OUT,
     errors.ReadOvertaken: Reason.TIMED_OUT,
     errors.NoLeader: Reason.NO_LEADER,
+    errors.DatabasesDiscarded: Reason.NO_LEADER,
     errors.PeerUnreachable: Reason.NO_LEADER,
     errors.TooManyRequests: Reason.OVERLOADED,
     errors.DatabaseNotFound: Reason.NO_DATABASE,

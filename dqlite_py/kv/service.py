@@ -14,6 +14,7 @@ from dqlite_py import errors
 from dqlite_py.auth.cache import build_store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.errors import NoLeader
 from dqlite_py.kv import commands, deleted_values, permissions, range_pins, ranges, txn, validation
 from dqlite_py.kv.commands import CompareAndPut, KvCommand, KvCommandKind, as_compare_and_put
 from dqlite_py.kv.committed_reader import CommittedReader, InlineReadUnavailable, PointReadBatcher
@@ -86,7 +87,7 @@ class KvService:
         # A member without tables has not heard from a leader yet, so it cannot serve a local read.
         machine = self._machine
         local = request.serializable and machine.has_schema
-        barrier = None if local else self._replica.read_barrier()
+        barrier = None if local else self._read_barrier()
         if request.range_end or not machine.auth.is_auth_disabled:
             return self._range(request, caller, barrier)
         query = partial(ranges.execute_range, request)
@@ -141,7 +142,7 @@ class KvService:
         self.range_requests += 1
         validation.validate_range(request)
         if not (request.serializable and self._machine.has_schema):
-            await self._replica.read_barrier()
+            await self._read_barrier()
         max_bytes = ranges.MAX_BUFFERED_RESPONSE_BYTES if allow_lazy else sys.maxsize
         query = partial(ranges.execute_encoded_range, request, counts=self._counts, row_cache=self.row_cache)
         result = await self._read_range(partial(query, max_bytes=max_bytes), request, caller)
@@ -176,7 +177,7 @@ class KvService:
         """
         ranges.validate_range_stream(request)
         if not (request.serializable and self._machine.has_schema):
-            await self._replica.read_barrier()
+            await self._read_barrier()
         await self._streamer.send_stream(request, caller, send)
 
     def put(self, request: rpc_pb2.PutRequest, caller: Caller | None = None) -> Awaitable[rpc_pb2.PutResponse]:
@@ -237,9 +238,15 @@ class KvService:
             return lazy
         return response.FromString(b"".join([chunk async for part in lazy.serialize().parts for chunk in part]))
 
+    def _read_barrier(self) -> Awaitable[None]:
+        """Return a read barrier. Raises NoLeader if this member has no data, so that the client tries another."""
+        if self._replica.has_discarded_databases:
+            raise NoLeader
+        return self._replica.read_barrier()
+
     async def _read_only_txn(self, request: rpc_pb2.TxnRequest, caller: Caller | None) -> rpc_pb2.TxnResponse:
         if not (validation.is_serializable(request) and self._machine.has_schema):
-            await self._replica.read_barrier()
+            await self._read_barrier()
         return await self._read(
             partial(txn.execute_txn, request),
             lambda state: permissions.authorize_txn(state, caller, request, permissions.empty_lease_key_lookup),

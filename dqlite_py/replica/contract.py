@@ -339,6 +339,10 @@ class ReplicaPort(Protocol):
         """Whether this member is a permanent learner that has caught up with the leader at least once."""
 
     @property
+    def has_discarded_databases(self) -> bool:
+        """Whether this member has given up its databases for a snapshot, whose transfer may take hours."""
+
+    @property
     def awaits_snapshot(self) -> bool:
         """Whether this member has no databases until a snapshot arrives."""
 

@@ -218,6 +218,11 @@ class Replica:
         return member is not None and member.stays_learner and bool(member.client_urls)
 
     @property
+    def has_discarded_databases(self) -> bool:
+        """Whether this member has given up its databases for a snapshot, whose transfer may take hours."""
+        return self._components.databases.discarded_for is not None
+
+    @property
     def awaits_snapshot(self) -> bool:
         """Whether this member has no databases until a snapshot arrives, because it is new or has discarded them."""
         return self._components.databases.discarded_for is not None or not self._applied.index

@@ -19,10 +19,10 @@ import msgpack
 from dqlite_py.errors import (
     DatabaseExists,
     DatabaseNotFound,
+    DatabasesDiscarded,
     Fatal,
     InvalidDatabaseName,
     LeaderChanged,
-    NoLeader,
     NotLeader,
     ReadInterrupted,
     ReadOvertaken,
@@ -160,10 +160,10 @@ class UserDatabases:
     async def wait_open(self) -> None:
         """Wait for the end of a replay or of a snapshot's installation, during which databases are missing.
 
-        Raises NoLeader while the databases are discarded for a snapshot, whose transfer may take hours.
+        Raises DatabasesDiscarded while the databases are discarded for a snapshot, whose transfer may take hours.
         """
         if self._databases.discarded_for:
-            raise NoLeader
+            raise DatabasesDiscarded
         await self._databases.primary_open.wait()
 
     def _find(self, name: str) -> HostedDatabase:

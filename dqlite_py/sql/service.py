@@ -255,6 +255,8 @@ class SqlService:
         level = request.consistency
         if level == pb.BOUNDED or not (self._inline.is_eligible(request) and self._may_read_now(request, caller)):
             return self._read(request, caller, partial(self._wait_for_consistency, request))
+        if self._replica.has_discarded_databases:
+            raise errors.DatabasesDiscarded
         barrier = self._replica.read_barrier() if level == pb.LINEARIZABLE else None
         if barrier is not None and not isinstance(barrier, Promise):
             return self._read(request, caller, lambda: barrier)
@@ -329,6 +331,8 @@ class SqlService:
         return version_at(max(0, self._replica.databases.last_write_index(name)))
 
     async def _wait_for_consistency(self, request: pb.QueryRequest) -> None:
+        if self._replica.has_discarded_databases:
+            raise errors.DatabasesDiscarded
         if request.consistency == pb.LINEARIZABLE:
             await self.freshness.wait_linearizable()
         elif request.consistency == pb.BOUNDED:
@@ -474,7 +478,9 @@ class SqlService:
 
     async def list_databases(self, caller: Caller | None, *, local: bool = False) -> pb.ListDatabasesResponse:
         """Return the databases that the caller may read, ordered by name. A ``local`` list needs no leader."""
-        await (self._replica.databases.wait_open() if local else self.freshness.wait_linearizable())
+        if not (local or self._replica.has_discarded_databases):
+            await self.freshness.wait_linearizable()
+        await self._replica.databases.wait_open()
         state = await self._auth_cache.committed_state()
         response = pb.ListDatabasesResponse()
         for status in self._replica.databases.list_databases():

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dqlite_py.errors import NoLeader
+from dqlite_py.errors import DatabasesDiscarded, NoLeader
 from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
@@ -24,10 +24,11 @@ async def interrupt_overwriting(cluster):
     return member
 
 
-def test_local_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_path):
+@pytest.mark.parametrize("is_local", [True, False])
+def test_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_path, is_local):
     async def scene(cluster):
         member = await interrupt_overwriting(cluster)
-        request = rpc_pb2.RangeRequest(key=b"first", range_end=b"g", serializable=True)
+        request = rpc_pb2.RangeRequest(key=b"first", range_end=b"g", serializable=is_local)
         with pytest.raises(NoLeader):
             await member.kv.range(request)
         with pytest.raises(NoLeader):
@@ -38,18 +39,19 @@ def test_local_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_
     run_scenario(tmp_path, scene, limits=LIMITS)
 
 
-def test_local_sql_is_refused_so_that_clients_try_another_server(tmp_path):
+@pytest.mark.parametrize("level", [sql_pb2.LOCAL, sql_pb2.LINEARIZABLE])
+def test_sql_reads_are_refused_without_blaming_the_cluster(tmp_path, level):
     async def scene(cluster):
         await leader_of(cluster).replica.databases.create(NAME)
         member = await interrupt_overwriting(cluster)
-        request = sql_pb2.QueryRequest(database=NAME, statement=statement("SELECT 1"), consistency=sql_pb2.LOCAL)
+        request = sql_pb2.QueryRequest(database=NAME, statement=statement("SELECT 1"), consistency=level)
         for read in (
             lambda: member.sql.query(request, None),
             lambda: member.sql.query_unary(request, None),
-            lambda: member.sql.list_databases(None, local=True),
+            lambda: member.sql.list_databases(None, local=level == sql_pb2.LOCAL),
             lambda: member.replica.databases.copy(NAME),
         ):
-            with pytest.raises(NoLeader):
+            with pytest.raises(DatabasesDiscarded):
                 await read()
         await assert_identical(cluster)
         assert (await query(member, "SELECT 1", consistency=sql_pb2.LOCAL))[0] == [1]

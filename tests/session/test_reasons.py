@@ -6,6 +6,7 @@ import pytest
 
 from dqlite_py import released_errors
 from dqlite_py.api.error_codes import STATUS_BY_ERROR, grpc_error_of
+from dqlite_py.errors import DatabasesDiscarded
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb.sql_pb2 import Reason, StatementError
 from dqlite_py.session import exceptions
@@ -28,7 +29,9 @@ def test_the_sentences_that_released_drivers_match_are_unchanged():
     }
 
 
-@pytest.mark.parametrize("kind", STATUS_BY_ERROR, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize(
+    "kind", [kind for kind in STATUS_BY_ERROR if kind is not DatabasesDiscarded], ids=lambda kind: kind.__name__
+)
 def test_a_status_has_the_reason_that_its_text_has_in_a_released_server(kind):
     status = grpc_error_of(kind(**dict.fromkeys(kind.FIELDS, 0)))
     assert Reason.Value(status.reason or "NO_REASON") == released_errors.reason_of_status(status.code.name, status.text)

@@ -29,6 +29,7 @@ _TEMPORARY_REASONS: Final[dict[type[errors.DqliteError], str]] = {
         f"or the cluster may be overloaded or without a quorum {_SEE_STATUS}"
     ),
     errors.NoLeader: f"the cluster has no leader {_SEE_STATUS}",
+    errors.DatabasesDiscarded: "this server has no data until it has received a snapshot: use another server",
     errors.LeaderChanged: "the leader changed during the request",
     errors.NotLeader: "this server is not the leader",
     errors.ConnectionLost: "this server lost its connection to the leader",

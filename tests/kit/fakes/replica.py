@@ -20,7 +20,7 @@ class FakeReplica:
         self.election_timeout_s = 1.0
         self.is_leader = True
         self.is_learner = False
-        self.awaits_snapshot = False
+        self.awaits_snapshot = self.has_discarded_databases = False
         self.applied_index = 7
         self.db_size_bytes = 8192
         self.db_size_in_use_bytes = 4096

@@ -118,6 +118,10 @@ class SingleReplica:
     def set_has_watchers(self, has_watchers: bool) -> None:
         self.has_watchers = has_watchers
 
+    @property
+    def has_discarded_databases(self) -> bool:
+        return False
+
     async def read_barrier(self) -> None:
         if self.fail_barriers is not None:
             raise self.fail_barriers
