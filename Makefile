@@ -175,6 +175,7 @@ FIRST_SEED ?= 1
 sim: $(DEV)
 	$(BIN)/python -m tests.simulation --first=$(FIRST_SEED) $(SIM)
 	$(BIN)/python -m tests.simulation --young --first=$(FIRST_SEED) $(SIM)
+	$(BIN)/python -m tests.simulation --mixed --first=$(FIRST_SEED) $(SIM)
 	$(BIN)/python -m tests.simulation.restored_disks $(FIRST_SEED) 50
 
 alchemy: $(DEV)

@@ -27,7 +27,9 @@ def generate_jobs(options: argparse.Namespace) -> Iterator[SeedJob]:
     for seed in range(options.first, options.first + options.seeds):
         if time.monotonic() > deadline_s:
             return
-        yield SeedJob(seed, options.virtual_seconds, options.operations, options.witness, not options.young)
+        yield SeedJob(
+            seed, options.virtual_seconds, options.operations, options.witness, not options.young, options.mixed
+        )
 
 
 def parse() -> argparse.Namespace:
@@ -40,6 +42,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--processes", type=int, default=2, help="runs side by side")
     parser.add_argument("--witness", action="store_true", help="two servers and a witness")
     parser.add_argument("--young", action="store_true", help="start from a new cluster with empty disks")
+    parser.add_argument("--mixed", action="store_true", help="half of all starts run the previous release")
     return parser.parse_args()
 
 
@@ -60,6 +63,7 @@ def show_failure(console: Console, outcome: SeedResult, options: argparse.Namesp
         f"Again: python -m tests.simulation --seeds 1 --first {outcome.seed} "
         f"--virtual-seconds {options.virtual_seconds:g} --operations {options.operations}"
         + (" --witness" if options.witness else "")
+        + (" --mixed" if options.mixed else "")
         + (" --young" if options.young else ""),
         markup=False,
     )

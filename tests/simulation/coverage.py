@@ -33,6 +33,7 @@ COVERAGE_EVENTS = (
     "leases granted",
     "lease expiries",
     "crashes",
+    "starts of the previous release",
     "lost unsynced writes",
     "torn log tails",
     "torn checkpoints",

@@ -21,6 +21,7 @@ class SeedJob:
     operations: int
     witness: bool = False  # two servers and a witness
     aged: bool = True
+    mixed: bool = False  # with servers of the previous release
 
 
 def run_job(order: SeedJob) -> SeedResult:
@@ -33,6 +34,7 @@ def run_job(order: SeedJob) -> SeedResult:
             operations=order.operations,
             kind=WitnessWorld if order.witness else World,
             aged=order.aged,
+            mixed=order.mixed,
         )
     finally:
         shutil.rmtree(folder)

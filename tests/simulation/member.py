@@ -139,6 +139,9 @@ class SimServer(SqlReplica):
 
     async def start(self) -> None:
         self.expected_to_stop = False
+        if self.cluster.mixes_releases:
+            self.runs_previous_release = self.rng.random() < 0.5
+            self.cluster.coverage.hit("starts of the previous release", self.runs_previous_release)
         if self._damages and isinstance(self._refused, REFUSALS):
             self._repair()
         self._refused = None

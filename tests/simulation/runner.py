@@ -6,7 +6,6 @@ import asyncio
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -50,9 +49,14 @@ def simulate(
     operations: int = 2000,
     kind: type[World] = World,
     aged: bool = False,
+    mixed: bool = False,
 ) -> SeedResult:
     """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
-    work = partial(_work, duration_s=virtual_seconds, operations=operations, aged=aged)
+
+    async def work(world: World) -> None:
+        world.mixes_releases = mixed
+        await _work(world, virtual_seconds, operations, aged)
+
     return run_world(seed, folder, kind, work, limit_s=virtual_seconds * 5 + 900)
 
 

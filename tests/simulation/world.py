@@ -46,6 +46,7 @@ class World(SimCluster):
 
     members: list[SimServer]  # type: ignore[assignment]
     sizes: tuple[int, ...] = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7)  # each seed draws one
+    mixes_releases = False  # whether each start of a server runs the previous release or the checkout at random
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.rng = random.Random(f"{seed}/world")

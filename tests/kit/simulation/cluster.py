@@ -31,6 +31,7 @@ from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.startup import joining_manifest
+from tests.kit.simulation import previous_release
 from tests.kit.simulation.dbfile import SimulatedMainFiles
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.loop import SimClock, SimWorkers
@@ -68,6 +69,7 @@ class SimReplica(Probe):
         self.path = f"/{self.name}"
         self.lives = 0
         self.warnings: list[str] = []
+        self.runs_previous_release = False  # takes effect at the next start
         self.up = False
         self.stopped_by: BaseException | None = None
         self.stopped = asyncio.Event()
@@ -113,16 +115,24 @@ class SimReplica(Probe):
             open_main_file=SimulatedMainFiles(self.disk, str(scratch)),
         )
         self.machine = EtcdStateMachine()
-        datadir = DataDir.open(self.disk, self.path)
-        try:
-            self.parts = await assemble_replica(datadir, self.machine, world, self.settings())
-        except BaseException:
-            datadir.close()
-            raise
-        self.replica = Replica(self.parts)
+        await self._assemble(world)
         self.kv = KvService(self.replica, self.machine)
         self._tasks = [loop.create_task(self._live(work)) for work in self.services()]
         self.up = True
+
+    async def _assemble(self, world: ReplicaSeams) -> None:
+        directory, assemble, replica, settings = DataDir, assemble_replica, Replica, self.settings()
+        if self.runs_previous_release:
+            self._trace("starts as the previous release")
+            directory, assemble, replica = map(previous_release.counterpart, (directory, assemble, replica))
+            settings = previous_release.converted(settings)
+        datadir = directory.open(self.disk, self.path)
+        try:
+            self.parts = await assemble(datadir, self.machine, world, settings)
+        except BaseException:
+            datadir.close()
+            raise
+        self.replica = replica(self.parts)
 
     def make_workers(self, loop: asyncio.AbstractEventLoop, life: str) -> SimWorkers:
         """Return the threads for this start of the member."""

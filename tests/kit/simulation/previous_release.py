@@ -1,0 +1,62 @@
+"""The replication layer of the previous release, loaded beside that of the checkout.
+
+Its Raft core, log, peer protocol and replica are the released code. SQLite's layer and the services
+are the checkout's, as are the types that they and the checkers exchange with a replica.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import fields, is_dataclass
+from functools import cache
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from harness import released
+
+_PACKAGE = "previous_dqlite_py"
+_RELEASED_IMPORT = re.compile(r"(?<=from )dqlite_py(?=\.(raft|journal|peers|replica)\b)")
+_SHARED_MODULES = ("raft.messages", "raft.errors", "raft.confchange", "replica.contract")
+
+
+class _RenamingLoader(SourceFileLoader):
+    """Loads a released module so that it imports the other released modules."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(_RELEASED_IMPORT.sub(_PACKAGE, Path(self.path).read_text()), self.path, "exec")
+
+    @classmethod
+    def find_spec(cls, name: str, path: Any, _target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name.startswith(f"{_PACKAGE}.") else None
+        if spec is not None and spec.origin is not None:
+            spec.loader = cls(name, spec.origin)
+        return spec
+
+
+@cache
+def _install() -> None:
+    package = sys.modules[_PACKAGE] = ModuleType(_PACKAGE)
+    package.__path__ = [str(released.source() / "dqlite_py")]
+    sys.meta_path.insert(0, _RenamingLoader)
+    for name in _SHARED_MODULES:
+        sys.modules[f"{_PACKAGE}.{name}"] = import_module(f"dqlite_py.{name}")
+
+
+def counterpart(definition: Any) -> Any:
+    """Return the release's version of a class or function of the replication layer. Raises NotInClone."""
+    _install()
+    return getattr(import_module(definition.__module__.replace("dqlite_py", _PACKAGE, 1)), definition.__name__)
+
+
+def converted(settings: Any) -> Any:
+    """Return the release's version of a dataclass of settings. Fields that have their default get the release's."""
+    if not is_dataclass(settings) or not _RELEASED_IMPORT.search(f"from {settings.__module__}"):
+        return settings
+    kind = counterpart(type(settings))
+    known = {field.name for field in fields(kind)}
+    given = [one.name for one in fields(settings) if one.name in known and getattr(settings, one.name) != one.default]
+    return kind(**{name: converted(getattr(settings, name)) for name in given})
