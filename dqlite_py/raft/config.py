@@ -124,6 +124,8 @@ class RawNodeConfig:
     step_down_on_removal: bool = False
     # Report the applied index in vote responses; see ``election.learn_commit_from_voter``.
     commit_in_vote_responses: bool = False
+    # With asynchronous storage: whether a committed entry may be applied before this member has stored it.
+    may_apply_unstable: Callable[[Entry], bool] | None = None
     is_witness: bool = False
     trace: Callable[[TraceEvent], None] | None = None
 

@@ -167,17 +167,22 @@ def trace_vote(raft: RaftState, outcome: str, request: Message) -> None:
 
 
 def _handle_vote_response(raft: RaftState, message: Message) -> None:
-    """Count each member's first vote response, and change role if the election is decided."""
-    is_pre_election = raft.role is Role.PRE_CANDIDATE
-    if (message.kind == MessageKind.PRE_VOTE_RESP) != is_pre_election:
+    """Count each member's first vote response, and change role if the election is decided.
+
+    An election that has timed out can still be won until its term ends, so a voter may take any time
+    to store its vote.
+    """
+    is_pre_election = message.kind == MessageKind.PRE_VOTE_RESP
+    is_current = is_pre_election == (raft.role is Role.PRE_CANDIDATE)
+    votes, voters = raft.votes if is_current else raft.undecided_votes, raft.configuration.voters
+    if votes is None:
         return  # the response belongs to an earlier campaign
-    votes, voters = raft.votes, raft.configuration.voters
     votes.setdefault(message.from_, not message.reject)
     raft.needs_term_floor |= message.context == MAY_HAVE_LOST_VOTES_CONTEXT
     raft.trace("received a vote", message=message)
     raft.trace("has received votes", message=message, votes=votes, voters=voters.ids)
     result = voters.vote_result(votes)
-    if result is VoteResult.LOST:
+    if result is VoteResult.LOST and is_current:
         # A rejected pre-vote carries its sender's term, which ``step`` has already compared.
         raft.become_follower(raft.term, 0)
     elif result is VoteResult.WON and is_pre_election:

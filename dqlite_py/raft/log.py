@@ -31,7 +31,11 @@ class RaftLog:
     """
 
     def __init__(
-        self, storage: LogReader, max_applying_bytes: int = NO_LIMIT, trace: Callable[..., None] = _no_trace
+        self,
+        storage: LogReader,
+        max_applying_bytes: int = NO_LIMIT,
+        trace: Callable[..., None] = _no_trace,
+        may_apply_unstable: Callable[[Entry], bool] | None = None,
     ) -> None:
         start, last = storage.first_index() - 1, storage.last_index()
         self.storage = storage
@@ -46,6 +50,7 @@ class RaftLog:
         self._applying_bytes = 0
         self._applying_paused = False
         self._trace = trace
+        self._may_apply_unstable = may_apply_unstable
 
     # --- lookups ----------------------------------------------------------------------------------
     def first_index(self) -> int:
@@ -268,16 +273,21 @@ class RaftLog:
         """Return the last log index that may be applied.
 
         The entry must be committed. Unless ``allow_unstable`` is set, it must also be durable on
-        this member.
+        this member, or pass ``may_apply_unstable``.
         """
-        return self.committed if allow_unstable else min(self.committed, self.offset - 1)
+        if allow_unstable or self.committed < self.offset:
+            return self.committed
+        index, may_apply = max(self.applying, self.offset - 1), self._may_apply_unstable
+        while may_apply and index < self.committed and may_apply(self.unstable[index + 1 - self.offset]):
+            index += 1
+        return index
 
     def has_next_committed(self, allow_unstable: bool) -> bool:
         """Return whether ``next_committed`` would return entries."""
         return (
             self.applying < self.committed  # usually false, and cheaper than the other conditions
-            and self.applying < self.max_appliable(allow_unstable)
             and not self._applying_paused
+            and self.applying < self.max_appliable(allow_unstable)
             and self.snapshot is None
         )
 
@@ -285,11 +295,10 @@ class RaftLog:
         """Return the next committed entries to apply, and mark them as being applied.
 
         The total size of the entries being applied is limited, so some may be left for a later
-        call. Entries that are not yet durable on this member are held back unless
-        ``allow_unstable`` is set.
+        call. See ``max_appliable`` for entries that are not yet durable on this member.
         """
-        limit = self.max_appliable(allow_unstable)
-        if self._applying_paused or self.snapshot is not None or self.applying >= limit:
+        limit = 0 if self._applying_paused else self.max_appliable(allow_unstable)
+        if self.snapshot is not None or self.applying >= limit:
             return ()
         left_bytes = self._max_applying_bytes - self._applying_bytes
         entries = self.slice(self.applying + 1, limit + 1, left_bytes)

@@ -105,7 +105,7 @@ class RawNode(RaftState):
 
     @property
     def stable_commit(self) -> int:
-        """The last index that is both committed and stable on this member, so it may be applied."""
+        """The last index that is both committed and stable on this member."""
         return min(self.log.committed, self.log.offset - 1)
 
     @property
@@ -149,13 +149,31 @@ class RawNode(RaftState):
         self.election_elapsed += 1
         if self.role is Role.LEADER:
             self._tick_leader()
+        elif self.campaign_delay_ticks:
+            self.campaign_delay_ticks -= 1
         elif self.election_elapsed >= self.randomized_election_timeout and self.is_promotable():
             self.election_elapsed = 0
             self.campaign()
 
     def tick_without_campaigning(self) -> None:
-        """Advance the clock of a member that is not the leader and cannot afford an election."""
+        """Advance the clock of a member that is not the leader and cannot afford an election.
+
+        The random part of its timeout follows the last such tick, because several members may
+        become able to campaign at the same moment.
+        """
         self.election_elapsed += 1
+        random_ticks = self.randomized_election_timeout % self.election_tick
+        self.campaign_delay_ticks = max(self.campaign_delay_ticks - 1, random_ticks)
+
+    def step_down(self) -> None:
+        """As leader, become a follower, and leave the next election to the other voters."""
+        if self.role is Role.LEADER:
+            self.become_follower(self.term, 0)
+            self.campaign_delay_ticks = 3 * self.election_tick
+
+    def nominate(self, member_id: int) -> None:
+        """After stepping down in this term, ask a voter to campaign without waiting for its election timeout."""
+        self.messages.append(Message(MessageKind.TIMEOUT_NOW, to=member_id, from_=self.id, term=self.term))
 
     def forget_silent_leader(self) -> None:
         """Forget a leader that has been silent for longer than any server's election timeout.

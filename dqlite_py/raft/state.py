@@ -46,7 +46,7 @@ class RaftState:
         config.validate()
         self.config = config
         self.id = config.id
-        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.trace)
+        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.trace, config.may_apply_unstable)
         self.configuration = Configuration()
         self.applied_configuration = Configuration()
         self.progress: ProgressMap = {}
@@ -71,6 +71,9 @@ class RaftState:
         self.needs_snapshot = False
         self.successor_match = 0  # see ``witness.check_voter_is_catching_up``
         self.votes: dict[int, bool] = {}
+        # On a pre-candidate, the votes of its undecided election in the current term; otherwise None.
+        self.undecided_votes: dict[int, bool] | None = None
+        self.campaign_delay_ticks = 0  # no election timeout starts a campaign until these have passed
         self.pending_reads = PendingReads()
         self.postponed_reads: list[Message] = []
         self.read_states: list[ReadState] = []
@@ -150,6 +153,7 @@ class RaftState:
         self.heartbeat_elapsed = 0
         self._draw_election_timeout()
         self.votes = {}
+        self.undecided_votes = None
         self.diverged_peers = set()
         self.is_leaving = False
         self.successor_match = 0
@@ -230,6 +234,8 @@ class RaftState:
         """Become a pre-candidate, to test whether an election could be won. Term and vote stay."""
         if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise RaftInvariantBroken("a leader cannot become pre-candidate")
+        if self.role is Role.CANDIDATE:
+            self.undecided_votes = self.votes
         self.votes = {}
         self.needs_term_floor = self.may_have_forgotten_own_votes
         self.leader_id = 0
