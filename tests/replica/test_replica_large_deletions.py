@@ -236,11 +236,12 @@ def test_a_large_lease_expires_in_one_revision(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_deletion_that_does_not_fit_on_a_disk_is_refused_and_an_expiry_goes_in_steps(tmp_path: Path) -> None:
+def test_a_deletion_that_does_not_fit_on_a_quorum_is_refused_and_an_expiry_goes_in_steps(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await fill(cluster, ttl_s=20)
         await leader.leases.grant(rpc.LeaseGrantRequest(ID=LEASE + 1, TTL=21))
-        others_than(cluster, leader)[0].disk.free = 8 * MIB  # the size of the reserve
+        for follower in others_than(cluster, leader):
+            follower.disk.free = 8 * MIB  # the size of the reserve
         await asyncio.sleep(3.0)
         before = leader.kv.revision
         for method in ("range", "revoke"):

@@ -34,7 +34,7 @@ MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
 class SpaceMonitor:
     """Collects the members' reports of free disk space, and passes them to the ``SpaceLedger``.
 
-    The ledger uses them to decide whether a write fits on every disk. Event loop only.
+    The ledger uses them to decide whether a write fits on the disks. Event loop only.
     """
 
     _env: ReplicaEnv
@@ -90,7 +90,7 @@ class SpaceMonitor:
         await asyncio.gather(*map(self._call, sorted(self._transport.connected_peers())))
 
     async def would_stop_writes(self, learner_id: int) -> bool:
-        """On the leader, return whether a learner's disk is so full that its promotion would stop etcd's writes.
+        """On the leader, return whether a learner's disk is so full that its promotion could stop etcd's writes.
 
         If so, this is reported as the reason why the learner waits.
         """
@@ -99,7 +99,7 @@ class SpaceMonitor:
         if report is None or self._ledger.full_members or report.available_bytes >= report.floors.keys_bytes:
             delays.resolve(learner_id, Cause.PROMOTION)
             return False
-        reason = "it stays a learner, because a voter with so little disk space would stop the cluster's writes"
+        reason = "it stays a learner, because a voter with so little disk space could stop the cluster's writes"
         needed = format_mib(2 * report.floors.sql_bytes - report.available_bytes)
         remedy = f"free {needed} on the disk of {delays.name_of(learner_id)}; it is then promoted automatically"
         delays.report(learner_id, Cause.PROMOTION, reason, remedy, REPORT_LIFETIME_S)
@@ -136,7 +136,7 @@ class SpaceMonitor:
                 data = await self._transport.call(member_id, SPACE_REPORT_CALL, payload, MAX_REPORT_AGE_S)
                 fields = msgpack.unpackb(data)
                 self._store(member_id, SpaceReport.unpack(fields))
-                more = fields[len(SpaceReport._fields) :]  # a witness and a release before 0.5.0 send no delays
+                more = fields[len(SpaceReport._fields) :]  # a witness of 0.5.0 sends no delays
                 self._env.catch_up.receive(member_id, more[0] if more else ())
         finally:
             self._polling.discard(member_id)
@@ -160,7 +160,7 @@ class SpaceMonitor:
     def _shorten_log_if_short(self, report: SpaceReport) -> None:
         """Let the checkpointer trim the log early if this disk is so full that writes could soon be refused.
 
-        Entries that an unreachable member still needs are trimmed only as a last resort, because
+        Entries that an unreachable or stuck member still needs are trimmed only as a last resort, because
         that member would then need a snapshot. No entries are spared for a permanent learner.
         """
         applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
@@ -168,9 +168,9 @@ class SpaceMonitor:
             connected = self._transport.connected_peers() - applied.keys()
             applied |= {key: at.match for key, at in self._raft.progress.items() if key in connected}
         catalog = self._env.history.latest.catalog
-        applied = {
-            key: at for key, at in applied.items() if key == self._raft.id or not catalog.is_permanent_learner(key)
-        }
+        ignored = self._env.catch_up.members_with(Cause.DISK_FULL, Cause.SLOW_DISK)
+        ignored |= set(filter(catalog.is_permanent_learner, applied))
+        applied = {key: at for key, at in applied.items() if key == self._raft.id or key not in ignored}
         floor_bytes = report.floors.sql_bytes
         all_present = all(each.id in applied or each.stays_learner for each in catalog.members)
         margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
@@ -186,7 +186,10 @@ class SpaceMonitor:
         recent = self.recent_reports()
         self._reports = {key: self._reports[key] for key in recent}
         voters = [each for each in self._env.history.latest.catalog.members if not each.is_learner]
-        self._ledger.update_from_reports((each, recent[each.id]) for each in voters if each.id in recent)
+        running = self._transport.connected_peers() | {self._raft.id}
+        reports = [(each, recent[each.id]) for each in voters if each.id in recent]
+        count = sum(each.id in recent or each.id in running for each in voters)
+        self._ledger.update_from_reports(reports, spare_voters=max(0, count - len(voters) // 2 - 1))
         if self._raft.role is Role.LEADER:
             self._alarms_heard_s = self._env.clock.now_s()
             self._ledger.update_alarms()

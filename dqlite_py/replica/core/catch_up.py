@@ -1,4 +1,4 @@
-"""Why members have not caught up yet, for the logs and for `dqlite-py status`.
+"""Why members are sick or have not caught up yet, for the logs and for `dqlite-py status`.
 
 The leader or the affected member finds a delay. The polls for free space carry it to the other
 members, so both sides log it and any server can report it.
@@ -31,6 +31,15 @@ class Cause(StrEnum):
     REPAIR = "repair"
     PROMOTION = "promotion"
     ADDRESS = "address"
+    NO_SPACE = "no-space"
+    NO_INODES = "no-inodes"
+    SLOW_DISK = "slow-disk"
+    STARVED = "starved"
+    NETWORK = "network"
+
+
+SICKNESSES: Final = (Cause.NO_SPACE, Cause.NO_INODES, Cause.SLOW_DISK, Cause.STARVED, Cause.NETWORK)
+"""The faults of a member's machine. The member may still keep up in spite of them."""
 
 
 class CatchUpDelay(NamedTuple):
@@ -80,7 +89,11 @@ class CatchUpDelays:
     def current(self) -> list[CatchUpDelay]:
         """Return the delays of all members, those that block first, and then those that show progress."""
         delays = {delay[:2]: delay for _, delay in self._live()}.values()
-        return sorted(delays, key=lambda one: (not one.is_blocked, one.cause == Cause.DISCARDED))
+        return sorted(delays, key=lambda one: (not one.is_blocked, one.cause in (Cause.DISCARDED, *SICKNESSES)))
+
+    def members_with(self, *causes: Cause) -> set[int]:
+        """Return the ids of the members that have a delay with one of these causes."""
+        return {one.member_id for _, one in self._live() if one.cause in causes} if self._delays else set()
 
     def own_delay_as_logged(self) -> CatchUpDelay | None:
         """Return this member's main delay with the figures that were logged, so that its text is stable."""
@@ -120,7 +133,8 @@ class CatchUpDelays:
             fields = {} if is_own else {"peer": f"{delay.member_id:x}", "peer_name": self.name_of(delay.member_id)}
             fields["reason"] = delay.reason
             if delay.is_blocked:
-                self._log_warning(f"{subject} cannot catch up", fields | {"remedy": delay.remedy})
+                state = "is unhealthy" if delay.cause in SICKNESSES else "cannot catch up"
+                self._log_warning(f"{subject} {state}", fields | {"remedy": delay.remedy})
             else:
                 self._log_info(f"{subject} is catching up", fields)
         self._logged[key] = delay, now_s

@@ -82,7 +82,7 @@ class _Account(NamedTuple):
 
 
 class SpaceLedger:
-    """Decides on the leader whether writes fit on every voter's disk.
+    """Decides on the leader whether etcd's writes fit on a quorum's disks, and SQL writes on every voter's.
 
     Event loop only, except for ``find_shortage``.
     """
@@ -100,7 +100,8 @@ class SpaceLedger:
         self._totals = _Totals(0, 0, 0)
         self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_MAX_CHARGES)  # totals before each
         self._accounts: tuple[_Account, ...] = ()
-        self._keys_limit_bytes = math.inf  # the total for keys at which the first member is full
+        self._keys_limit_bytes = sys.maxsize  # the total for keys at which no quorum has space
+        self._spare_voters = 0
         self.reservations: dict[int, SpaceReservation] = {}  # by the creation index of the database
 
     def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
@@ -124,10 +125,11 @@ class SpaceLedger:
         """
         self._charges.clear()
 
-    def update_from_reports(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
+    def update_from_reports(self, reports: Iterable[tuple[Member, SpaceReport]], spare_voters: int) -> None:
         """Recompute each member's available disk space from its free-space report.
 
-        A member that is not in ``reports`` is not checked, so it blocks no write.
+        A member that is not in ``reports`` is not checked, so it blocks no write. ``spare_voters`` is the
+        number of running voters beyond a quorum. That many full disks do not stop etcd's writes.
         """
         accounts: list[_Account] = []
         charges = self._charges
@@ -147,16 +149,19 @@ class SpaceLedger:
                 )
             )
         self._accounts = tuple(accounts)
-        self._keys_limit_bytes = min(
-            (each.keys_base_bytes - each.floors.keys_bytes for each in accounts), default=math.inf
-        )
+        self._spare_voters = spare_voters
+        self._keys_limit_bytes = self._quorum_limit(each.keys_base_bytes - each.floors.keys_bytes for each in accounts)
+
+    def _quorum_limit(self, limits_bytes: Iterable[int]) -> int:
+        """Return the highest of the members' limits that a quorum meets."""
+        return min(sorted(limits_bytes)[self._spare_voters :], default=sys.maxsize)
 
     @property
     def needs_fresh_reports(self) -> bool:
         """Whether the members must report their free disk space again, after heavy writing.
 
         They must if the writes since their last reports exceed 1/16 of the space that any server
-        has left for SQL writes.
+        has left for SQL writes. A full server does not count while the cluster continues without it.
         """
         if not self._charges:
             return False
@@ -165,33 +170,33 @@ class SpaceLedger:
         return any(
             16 * uncovered_bytes > each.base_bytes - total_bytes - each.floors.sql_bytes
             for each in self._accounts
-            if not each.member.is_witness
+            if not each.member.is_witness and (self.full_members or self._free_bytes_for_keys(each) >= 0)
         )
 
     # --- keys -----------------------------------------------------------------------------------
     # SQL writes in progress do not count here: they leave the space for keys free, and part of
     # their cost is already in the reports.
     def raise_alarms_for_batch(self, cost_bytes: int) -> None:
-        """Raise the NOSPACE alarm of each member that lacks disk space for ``cost_bytes`` more of etcd writes."""
+        """If no quorum has space for ``cost_bytes`` more of etcd writes, raise the alarms of those that lack it."""
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
             full = {each.member.id for each in self._accounts if self._free_bytes_for_keys(each) < cost_bytes}
             self.set_alarms(self.full_members | full)
 
     def max_deletion_bytes(self) -> int:
-        """Return how many bytes of pages a large deletion of keys may change without using any member's reserve.
+        """Return how many bytes of pages a large deletion of keys may change without using a quorum's reserves.
 
         A server may store each page three times: in the log, in the overflow file and in the
         database file.
         """
-        costs, limits = [each.cost for each in self.reservations.values()], [sys.maxsize]
+        costs, limits = [each.cost for each in self.reservations.values()], []
         for member, floors, base_bytes, _ in self._accounts:
             kind = int(member.is_witness)
             free_bytes = base_bytes - self._totals[kind] - sum(cost[kind] for cost in costs) - floors.reserve_bytes
             limits.append(free_bytes if member.is_witness else free_bytes // 3)
-        return min(limits)
+        return self._quorum_limit(limits)
 
     def update_alarms(self) -> None:
-        """Raise or clear each member's NOSPACE alarm.
+        """Raise the NOSPACE alarms of the full members if they leave no quorum, and clear all others.
 
         An alarm is cleared only with a margin of space, to avoid flapping.
         """
@@ -200,7 +205,7 @@ class SpaceLedger:
             is_raised = account.member.id in self.full_members
             if self._free_bytes_for_keys(account) < is_raised * (account.floors.keys_bytes // 8):
                 full.add(account.member.id)
-        self.set_alarms(frozenset(full))
+        self.set_alarms(frozenset(full if len(full) > self._spare_voters else ()))
 
     def set_alarms(self, member_ids: frozenset[int]) -> None:
         """Set the members that have a NOSPACE alarm, and call ``alarms_changed`` if that set has changed."""
