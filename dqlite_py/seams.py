@@ -42,6 +42,9 @@ class Clock(Protocol):
         Use it for identifiers and logs, never for ordering or expiry.
         """
 
+    def cpu_s(self) -> float:
+        """Return the CPU time that all threads of this process have used, in seconds."""
+
 
 def delay_to_next_multiple(now_s: float, interval_s: float) -> float:
     """Return the seconds from ``now_s`` until the next multiple of ``interval_s``.
@@ -153,6 +156,9 @@ class Disk(Protocol):
 
     def capacity_bytes(self, path: str) -> int:
         """Return the total size of the file system that holds ``path``, which must exist."""
+
+    def has_free_inodes(self, path: str) -> bool:
+        """Return whether the file system that holds ``path``, which must exist, can take more files."""
 
     def allocate(self, path: str, length: int) -> None:
         """Create ``path`` unless it exists, and preallocate its first ``length`` bytes on disk."""

@@ -194,6 +194,9 @@ class _ReservingDisk:
     def free_bytes(self, path: str) -> int:
         return self._disk.free_bytes(path)
 
+    def has_free_inodes(self, path: str) -> bool:
+        return self._disk.has_free_inodes(path)
+
     def capacity_bytes(self, path: str) -> int:
         return self._disk.capacity_bytes(path)
 

@@ -45,6 +45,9 @@ UPGRADE_ADVICE: Final = (
     "or stop all members and upgrade them together (see docs/older-releases.md)"
 )
 
+RETRANSMISSION_S: Final = 0.19
+"""A delay that suggests a lost packet: just below the minimum retransmission timeout of TCP on Linux."""
+
 CANCEL_METHOD = "call.cancel"
 """The call that cancels the bulk call whose id is the payload.
 
@@ -123,6 +126,11 @@ class PeerCounters:
     disconnects: int = 0  # established outbound connections that ended
     round_trip_s: Histogram = field(default_factory=lambda: Histogram(RTT_BUCKETS_S))
     last_round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLE_COUNT))
+    late_pongs: int = 0  # pongs that took as long as a retransmission
+    bytes_at_prompt_pong: int = 0  # sent and received until the last other pong, when no data was queued
+    # When data last arrived on each of the two connections, on the monotonic clock.
+    outbound_input_s: float = 0.0
+    inbound_input_s: float = 0.0
 
     @property
     def min_round_trip_s(self) -> float:

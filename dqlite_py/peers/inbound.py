@@ -94,6 +94,7 @@ class InboundConnection:
 
     def _on_data(self, data: bytes) -> None:
         self._silent_rounds = 0  # any bytes count, because one frame can take long on a slow link
+        self._peer_counters.inbound_input_s = self._clock.now_s()
         try:
             self._frames.feed(data, self._handle)
         finally:

@@ -20,7 +20,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.deadlines import time_left_s
 from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import CANCEL_METHOD, PeerInfo
+from dqlite_py.peers.contract import CANCEL_METHOD, RETRANSMISSION_S, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -189,6 +189,7 @@ class OutboundPeer:
         self._stream: Stream | None = None
         self._silent_pings = 0
         self._pinged_s: deque[float] = deque()  # send times of the pings without a pong
+        self.is_silent = False  # the last connection or attempt ended because nothing arrived
         self._reported_reasons: set[str] = set()  # since the last connection
         self._is_unreachable_scheduled = False
         self._skip_backoff = asyncio.Event()
@@ -292,6 +293,10 @@ class OutboundPeer:
         """Remove a call whose caller has stopped waiting."""
         self._calls.discard(call)
 
+    def abandon_calls(self) -> None:
+        """Fail the pending calls as if the connection had ended."""
+        self._calls.fail_all()
+
     def cancel_call(self, call: PendingCall, method: str) -> None:
         """Ask the peer to cancel an RPC that may run for minutes, such as a large SQL request.
 
@@ -332,6 +337,7 @@ class OutboundPeer:
                 self._too_old_at.add(self._address)
             else:
                 self._too_old_at.discard(self._address)
+            self.is_silent = isinstance(error, TimeoutError)
             reason = describe_peer_error(error)
             if self._address.rpartition("/")[2] not in reason:
                 reason = f"{self._address}: {reason}"
@@ -378,7 +384,8 @@ class OutboundPeer:
 
     def _on_connected(self, stream: Stream) -> None:
         """Start using a newly authenticated connection, and send what was queued for it."""
-        self._dialing = False
+        self._dialing = self.is_silent = False
+        self._peer_counters.outbound_input_s = self._clock.now_s()
         self._too_old_at.clear()
         self._stream = stream
         self._next_address_index -= 1  # try the same address first next time
@@ -400,6 +407,7 @@ class OutboundPeer:
         def take(data: bytes) -> None:
             # Any bytes count, because one frame can take long on a slow link.
             self._silent_pings = 0
+            self._peer_counters.outbound_input_s = self._clock.now_s()
             try:
                 frames.feed(data, self._handle)
             finally:
@@ -408,6 +416,10 @@ class OutboundPeer:
         self._ping_later()
         try:
             await stream.receive(take)
+        except OSError:
+            if self.is_silent:  # this side has closed the connection
+                raise TimeoutError from None
+            raise
         finally:
             self._peer_counters.disconnects += 1
             self._ping_timer.cancel()
@@ -432,9 +444,13 @@ class OutboundPeer:
         if self._pinged_s:
             sent_s, now_s = self._pinged_s.popleft(), self._clock.now_s()
             self.wall_clock.observe(wall_s, sent_s, now_s)
-            round_trip_s = now_s - sent_s
-            self._peer_counters.round_trip_s.observe(round_trip_s)
-            self._peer_counters.last_round_trips_s.append(round_trip_s)
+            round_trip_s, peer = now_s - sent_s, self._peer_counters
+            peer.round_trip_s.observe(round_trip_s)
+            peer.last_round_trips_s.append(round_trip_s)
+            if round_trip_s > 2 * min(peer.last_round_trips_s) + RETRANSMISSION_S:
+                peer.late_pongs += 1
+            else:
+                peer.bytes_at_prompt_pong = peer.bytes_sent + peer.bytes_received
 
     def _deliver(self, message: Message) -> None:
         """Pass a Raft message that arrived on this outbound connection to the handler.
@@ -461,6 +477,7 @@ class OutboundPeer:
             return
         self._silent_pings += 1
         if self._silent_pings > math.ceil(self._limits.idle_timeout_s / self._limits.ping_interval_s):
+            self.is_silent = True
             stream.close()
             return
         self._send_ping()

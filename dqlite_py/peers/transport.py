@@ -196,6 +196,21 @@ class PeerTransport:
         """Return the ids of the peers whose port accepts connections, even if handshakes fail."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.is_listening)
 
+    def silent_peers(self) -> frozenset[int]:
+        """Return the ids of the disconnected peers whose last connection or dial timed out."""
+        return frozenset(member_id for member_id, peer in self._peers.items() if peer.is_silent)
+
+    def response_delay_s(self, member_id: int) -> float:
+        """Return for how long a peer has sent no response, beyond the interval of pings; 0 if it is no peer."""
+        if member_id not in self._peers:
+            return 0.0
+        due_s = self.counters.peers[member_id].outbound_input_s + self._env.limits.ping_interval_s
+        return max(0.0, self._env.clock.now_s() - due_s)
+
+    def abandon_calls(self, member_id: int) -> None:
+        """Fail the pending calls to a peer: with ConnectionLost if they were sent, otherwise with PeerUnreachable."""
+        self._peers[member_id].abandon_calls()
+
     def peer_ids(self) -> frozenset[int]:
         """Return the ids of all peers, connected or not."""
         return frozenset(self._peers)

@@ -43,7 +43,9 @@ from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.handoffs import FullDiskHandoff, StalledDiskHandoff
+from dqlite_py.replica.health.diagnosis import SelfDiagnosis
+from dqlite_py.replica.health.handoff import SickLeaderHandoff
+from dqlite_py.replica.health.readiness import Readiness
 from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL, PriorityHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
@@ -280,16 +282,24 @@ class ReplicaComponents:
         self.user_databases = UserDatabases(env, databases, leadership, driver, self.router, self.exporter)
 
     def _build_periodic_checks(self) -> None:
-        env, raft, membership = self.env, self.raft, self.membership
+        env, membership = self.env, self.membership
         self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
         self.unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
         self.address_lookup = PeerAddressDiscovery(env, self.transport, self.router)
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._applied_by_second = deque([0], maxlen=self.env.limits.entry_cache_age_s)
         self._second = -1  # of the last tick, on the monotonic clock
-        self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
-        self._full_disk_handoff = FullDiskHandoff(
-            env, self.driver, self.checkpointer, self.databases, membership, self.space_monitor.recent_reports
+        self._diagnosis = diagnosis = SelfDiagnosis(env, self.driver, self.transport, self.measure_space)
+        self.readiness = Readiness(env, self.driver, self.transport, self.databases, diagnosis)
+        self._sick_leader_handoff = SickLeaderHandoff(
+            env,
+            self.driver,
+            self.checkpointer,
+            self.databases,
+            membership,
+            self.space_monitor,
+            diagnosis,
+            self.readiness,
         )
         interval_s = env.limits.tick_interval_s
         self.ticker = RaftTicker(self.driver, env.clock, interval_s, env.tasks, self._on_tick)
@@ -340,8 +350,11 @@ class ReplicaComponents:
             self.leadership.on_tick()
         self.space_monitor.poll_if_due()
         self._log_preallocator.allocate_if_needed()
-        self._stalled_disk_handoff.transfer_if_stalled()
-        self._full_disk_handoff.transfer_if_blocked()
+        self._diagnosis.on_tick()
+        self.readiness.on_tick()
+        self._sick_leader_handoff.transfer_if_sick()
+        if not late:  # otherwise responses may have arrived that are not read yet
+            self.router.abandon_calls_to_former_leaders()
         self._priority_handoff.poll_if_due()
         if (second := int(self.env.clock.now_s())) != self._second:
             self._second = second
@@ -356,7 +369,9 @@ class ReplicaComponents:
             return "its disk is nearly full"
         if any(hosted.damage.page_numbers for hosted in self.databases.hosted):
             return "it has a damaged database file"
-        return "it is overloaded" if self.peer_latency.is_overloaded else ""
+        if self.peer_latency.is_overloaded:
+            return "it is overloaded"
+        return "it is unhealthy" if self._diagnosis.reasons else ""
 
     def _waits_for_space(self) -> bool:
         """Return whether a full disk keeps this member from storing or applying entries."""

@@ -234,7 +234,7 @@ class Replica:
         """
         if self.is_learner or self.awaits_snapshot:
             return "it has not caught up"
-        return "" if self.leader_id else "it has no leader"
+        return self._components.readiness.why_cannot_serve()
 
     @property
     def applied_index(self) -> int:

@@ -292,7 +292,7 @@ class UserDatabases:
     async def _commit(self, data: bytes) -> bytes:
         """Propose a log entry, wait until it is applied locally, and return its log index, encoded with msgpack."""
         require_time_left()  # the request may have waited for earlier changes
-        term, storage = self._leadership.term, self._driver.storage
+        term = self._leadership.term
         index = self._driver.propose(term, data) if term else None
         self._driver.schedule_outputs()
         if index is None:  # pragma: no cover - leadership change race
@@ -303,8 +303,7 @@ class UserDatabases:
         def applied() -> None:
             if not entry_term.done():
                 # If a snapshot has replaced the entry, its term is unknown.
-                is_known = index >= storage.first_index() - 1
-                entry_term.set_result(storage.term(index) if is_known else 0)
+                entry_term.set_result(self._driver.raft.log.term_or_zero(index))
 
         self._env.applied.call_when_applied(index, applied)
         try:

@@ -52,6 +52,7 @@ from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex
+from dqlite_py.replica.health.diagnosis import SelfDiagnosis
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.replica.network.discovery import PeerAddressDiscovery
 from dqlite_py.replica.network.peer_events import PeerEventHandler
@@ -327,6 +328,7 @@ class Witness:
             listen_addresses=settings.listen_addresses,
         )
         self._peer_latency = PeerLatencyMonitor(env, raft, self.transport)
+        self._diagnosis = SelfDiagnosis(env, self.driver, self.transport, self.space_report)
         self.calls = WitnessCallRouter(raft, self.transport)
         self.calls.register(SPACE_REPORT_CALL, self._serve_space)
         self.peer_view = PeerView(env, raft, self.transport, self._unreachable_peers, identity.versions)
@@ -372,6 +374,7 @@ class Witness:
         self._unreachable_peers.warn_if_overdue()
         self._peer_latency.adapt_if_due()
         self._log_preallocator.allocate_if_needed()
+        self._diagnosis.on_tick()
 
     # --- status -----------------------------------------------------------------------------------
     @property
@@ -393,7 +396,7 @@ class Witness:
         return SpaceReport.measure(self._env.disk, self._env.directory, owed_bytes, self.applied.index)
 
     async def _serve_space(self, _payload: bytes) -> bytes:
-        return self.space_report().encode()
+        return bytes(msgpack.packb([*self.space_report(), self._env.catch_up.rows_for_leader()]))
 
     # --- the driver's ports -----------------------------------------------------------------------
     def react_to_role_change(self) -> None:

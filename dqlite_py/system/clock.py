@@ -13,3 +13,4 @@ class SystemClock:
 
     now_s = staticmethod(time.monotonic)
     wall_s = staticmethod(time.time)
+    cpu_s = staticmethod(time.process_time)

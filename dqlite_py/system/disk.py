@@ -14,7 +14,7 @@ from typing import BinaryIO
 log = logging.getLogger(__name__)
 
 SLOW_SYNC_S = 1.0
-"""A sync that takes this long is logged, as in etcd, because slow syncs cause elections."""
+"""A sync that takes this long is logged, as in etcd."""
 _ZEROS_BYTES = 64 << 10  # per write, where the file system cannot preallocate
 UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
@@ -163,6 +163,11 @@ class OsDisk:
         """Return the free space of the file system that holds ``path``, which must exist."""
         stats = os.statvfs(path)
         return stats.f_bavail * stats.f_frsize
+
+    def has_free_inodes(self, path: str) -> bool:
+        """Return whether the file system that holds ``path``, which must exist, can take more files."""
+        stats = os.statvfs(path)
+        return stats.f_favail > 0 or stats.f_files <= 0  # Btrfs, for example, has no limit and reports zeros
 
     def capacity_bytes(self, path: str) -> int:
         """Return the total size of the file system that holds ``path``, which must exist."""

@@ -385,8 +385,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="full-leader-keeps-leading",
-        within="FullDiskHandoff.transfer_if_blocked",
-        old="self._env.tasks.spawn(self._transfer_leadership())",
+        within="SickLeaderHandoff._begin",
+        old="self._env.tasks.spawn(self._transfer_leadership(successors))",
         new="",
         slip="the others commit without it",
         breaks="a leader that cannot append hands over",

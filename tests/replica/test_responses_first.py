@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.raft import LOCAL_APPEND_THREAD, Entry, HardState, Message, MessageKind, Ready, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
-from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.loop import SimClock, run_virtual
 from tests.replica.replica_env import partial_env
 
 TURNS = 3  # event loop iterations until a response is written, at most
@@ -20,7 +20,7 @@ class FakeCore:
     """A fake Raft core with one committed entry, and ``unwritten`` entries not yet on disk."""
 
     role, term, commit, has_unsent_commit = Role.LEADER, 1, 1, False
-    configuration = SimpleNamespace(voters=SimpleNamespace(ids=(1,)))
+    peer_ids = ()
 
     def __init__(self, unwritten: int, *writes: Message) -> None:
         self.log = SimpleNamespace(committed=1, applied=0, last=1 + unwritten, offset_in_progress=2)
@@ -47,7 +47,9 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
         last_index=lambda: 0,
         publish=lambda _result: None,
     )
-    driver = RaftDriver(partial_env(log_worker=log_worker, tasks=around), core, storage)
+    driver = RaftDriver(
+        partial_env(clock=SimClock(asyncio.get_running_loop()), log_worker=log_worker, tasks=around), core, storage
+    )
     driver.set_components(*[around] * 6)
     return driver
 

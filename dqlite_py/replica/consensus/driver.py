@@ -42,6 +42,7 @@ from dqlite_py.replica.consensus.driver_ports import (
     SnapshotSenderPort,
 )
 from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
+from dqlite_py.replica.consensus.log_write_times import LogWriteTimes
 from dqlite_py.replica.consensus.member_changes import has_member_change, may_remove_member, uncommitted_removal_indexes
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
@@ -56,7 +57,10 @@ _HEARTBEAT: Final = MessageKind.HEARTBEAT
 _APP_RESP: Final = MessageKind.APP_RESP
 # The context of an append response from a member with watchers. The core and older releases ignore it.
 _HAS_WATCHERS: Final = b"w"
-# Ignored while the log is full: each would queue a write, or make this member the leader.
+_APP: Final = MessageKind.APP
+_PRE_VOTE: Final = MessageKind.PRE_VOTE
+_MAX_QUEUED_APPENDS: Final = 8192  # behind a stalled write; most carry only a response
+# Ignored while the log or its queue is full: each would queue a write, or make this member the leader.
 _NEED_THE_LOG: Final = frozenset(MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW"))
 _MAX_ROUNDS_PER_ITERATION: Final = 4
 # In entries; beyond this, an append also writes the commit index.
@@ -89,6 +93,10 @@ class RaftDriver:
         self._role_may_have_changed = True  # the role, the term or the leader
         self._appends: list[Message] = []
         self._writing = False
+        self._is_installing = False  # the current write is the installation of a snapshot
+        self.write_times = LogWriteTimes(env.clock)
+        self.leader_commit = 0  # the commit index in the latest append, which may be beyond the local log
+        self._tie_term = 0  # the last term in which this member won a tie between pre-candidates
         self.accepts_writes = True  # see ``Replica.finish_writes``
         self.is_starting = False  # the start may still fail, so a sole voter keeps its term
         self.is_log_full = False  # a log write ran out of space and is being retried
@@ -142,7 +150,10 @@ class RaftDriver:
         The replica stops if the message shows that this member's data has diverged from the
         cluster's.
         """
-        if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
+        is_backed_up = self.is_log_full or len(self._appends) >= _MAX_QUEUED_APPENDS
+        if message.kind is _APP:
+            self.leader_commit = message.commit
+        if self._stopped or (is_backed_up and message.kind in _NEED_THE_LOG):
             return
         if message.kind is _APP_RESP:
             if message.context == _HAS_WATCHERS:
@@ -151,11 +162,36 @@ class RaftDriver:
                 self._followers_with_watchers.discard(message.from_)
         elif message.kind is _HEARTBEAT and self.on_heartbeat is not None:
             self.on_heartbeat()
+        elif message.kind is _PRE_VOTE and (self._is_storing_vote() or self._wins_tie(message)):
+            return
         self._has_outputs = True
         try:
             self.raft.step(message)
         except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
             self._fail(data_divergence_error(self._member_id, error))
+
+    def _is_storing_vote(self) -> bool:
+        """Return whether an election waits for this disk. Supporting another one would only repeat the wait."""
+        raft = self.raft
+        return bool(raft.vote) and self.storage.initial_state()[0][:2] != (raft.term, raft.vote)
+
+    def _wins_tie(self, pre_vote: Message) -> bool:
+        """Return whether an equal rival began its campaign in the same tick, and has the higher id.
+
+        If each granted the other's pre-vote, they would split the vote. A member wins only one tie
+        per term, because its own campaign may be hopeless.
+        """
+        raft = self.raft
+        is_equal = (pre_vote.term - 1, pre_vote.log_term, pre_vote.index) == (
+            raft.term,
+            raft.log.last_term,
+            raft.log.last,
+        )
+        is_tie = is_equal and raft.role is Role.PRE_CANDIDATE and not raft.election_elapsed
+        if not is_tie or pre_vote.from_ < raft.id or self._tie_term == raft.term:
+            return False
+        self._tie_term = raft.term
+        return True
 
     def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
         """Add a timestamp to an entry, append the entry to the log and send it to the followers; return its index.
@@ -204,7 +240,8 @@ class RaftDriver:
     def tick(self) -> None:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
         keeps_term = self.is_starting and self.raft.conf_state.voters == (self._member_id,)
-        if self.is_leader or not (self.is_log_full or keeps_term):  # a member that cannot append does not campaign
+        # A campaign would wait behind the current write, which may itself be a vote.
+        if self.is_leader or not (self._writing or keeps_term):
             self.raft.tick(int(self._clock.wall_s()))
             self.campaign_if_sole_voter()
         else:
@@ -424,7 +461,8 @@ class RaftDriver:
                 # Messages before a snapshot are written first, and those after it wait for it.
                 self._appends = messages[position + 1 :] if position == 0 else messages[position:]
                 if position == 0:
-                    self._writing = True
+                    self._writing = self._is_installing = True
+                    self._wake_waiters()
                     self._tasks.spawn(self._install(message))
                     return
                 messages = messages[:position]
@@ -437,9 +475,9 @@ class RaftDriver:
 
     def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
         self._writing = True
-        # A quorum can commit without the leader's disk, so a slow write must not block its loop.
-        force_thread = self.is_leader and len(self.raft.configuration.voters.ids) > 1
-        future = self._log_dispatcher.write(batches, force_thread=force_thread)
+        self.write_times.began_s = self._clock.now_s()
+        # Any write can stall, and other members need this event loop for heartbeats.
+        future = self._log_dispatcher.write(batches, force_thread=bool(self.raft.peer_ids))
         if future.done():  # written inline, so acknowledge without waiting for the next iteration
             self._on_write_done(messages, batches, future)
         else:
@@ -464,6 +502,7 @@ class RaftDriver:
     def _on_write_done(
         self, messages: list[Message], batches: list[AppendBatch], done: asyncio.Future[LogWriteResult]
     ) -> None:
+        self.write_times.end_write()
         self.is_log_full = _lacks_space(done)
         if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
             self._wake_waiters()
@@ -557,12 +596,12 @@ class RaftDriver:
         except Exception as error:
             self._fail(error)
             return
-        self._writing = False
+        self._writing = self._is_installing = False
         if not self._stopped:  # pragma: no branch - shutdown race
             self._acknowledge([message])
 
     async def _store(self, batch: AppendBatch) -> None:
-        result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch]))
+        result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch], force_thread=True))
         self.storage.publish(result)
 
     async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
@@ -570,7 +609,8 @@ class RaftDriver:
 
         If ``waits_for_space`` is False, raises DiskFull while the log is full.
         """
-        while self.raft.stable_commit < index:  # a quorum was faster than the local disk
+        # With a snapshot, the core counts all earlier entries as stable, although their writes may be pending.
+        while self.raft.stable_commit < index or (self.raft.has_unstable_snapshot and not self._is_installing):
             if self._stopped:
                 raise ServerStopped
             if self.is_log_full and not waits_for_space:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import ConfState, Entry, HardState, RawNodeConfig, Snapshot
+from dqlite_py.raft import ConfState, Entry, EntryKind, HardState, RawNodeConfig, Snapshot
+from dqlite_py.replica.core.entries import is_whole_transaction
 from dqlite_py.replica.core.env import ReplicaEnv
 
 
@@ -34,8 +35,14 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         drop_rejected_conf_changes=True,  # an empty entry would abort a multi-part transaction
         step_down_on_removal=True,
         commit_in_vote_responses=True,
+        may_apply_unstable=None if is_witness else _changes_only_memory,
         is_witness=is_witness,
     )
+
+
+def _changes_only_memory(entry: Entry) -> bool:
+    """Return whether applying an entry neither reads the log nor changes a file that a restart would find."""
+    return entry.kind is EntryKind.NORMAL and (not entry.data or is_whole_transaction(entry.data))
 
 
 class ReplicaLogReader:

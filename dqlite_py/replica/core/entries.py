@@ -217,6 +217,12 @@ def database_id_of(data: bytes) -> int:
     return int.from_bytes(data[at + 2 : at + 10], "big")
 
 
+def is_whole_transaction(data: bytes) -> bool:
+    """Return whether the data of a normal log entry has all pages of one transaction."""
+    at = _content_start(data)
+    return len(data) > at + 1 and data[at] == _FRAMES_KIND and data[at + 1] != _PART_VERSION
+
+
 def _content_start(data: bytes) -> int:
     return _STAMP_HEAD.size if data.startswith(_STAMPED) else 0
 

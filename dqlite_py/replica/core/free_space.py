@@ -12,8 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-import msgpack
-
 from dqlite_py.errors import DiskFailed
 from dqlite_py.seams import Disk
 
@@ -86,10 +84,6 @@ class SpaceReport(NamedTuple):
     def unpack(fields: Sequence[int]) -> SpaceReport:
         """Build a report from received fields, ignoring those added by later releases."""
         return SpaceReport(*fields[: len(SpaceReport._fields)])
-
-    def encode(self) -> bytes:
-        """Serialize the report as the response to ``SPACE_REPORT_CALL``."""
-        return bytes(msgpack.packb(self))
 
     @property
     def floors(self) -> FreeSpaceFloors:

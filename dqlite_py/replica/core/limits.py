@@ -47,7 +47,7 @@ class ReplicaLimits:
     max_part_frames_bytes: int = 256 << 10
     max_parts_in_flight: int = 8  # proposed but not applied; other writes wait behind these 2 MiB
     max_message_bytes: int = 1 << 20  # of entries in one append, unless a single entry is larger
-    max_appends_in_flight: int = 256  # unacknowledged, per member
+    max_appends_in_flight: int = 1024  # unacknowledged, per member; one with a stalled disk serves that far
     wal_soft_limit_bytes: int = 12 << 20
     wal_hard_limit_bytes: int = 48 << 20
     # Maintenance steps pause above this size of unsaved pages.

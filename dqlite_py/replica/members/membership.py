@@ -331,13 +331,7 @@ class MembershipChanger:
             others = [v for v in voters if v != self._env.member_id and v in raft.progress]
             if not others:
                 raise BadLeaderTransferee
-            # Writes are blocked until the target takes over.
-            connected = self._transport.connected_peers()
-
-            def rank(voter: int) -> tuple[bool, bool, tuple[int, int]]:
-                return voter in connected, voter not in avoid, self._successor_rank(voter)
-
-            target_id = max(others, key=rank)
+            target_id = self._best_successor(others, avoid)
         if target_id not in voters:
             raise BadLeaderTransferee
         if target_id == self._env.member_id:
@@ -355,6 +349,22 @@ class MembershipChanger:
                 raft.transfer_leader(target_id)
                 self._driver.schedule_outputs()
             await asyncio.sleep(limits.tick_interval_s / 10)
+
+    def _best_successor(self, servers: Collection[int], avoid: Collection[int] = ()) -> int:
+        return max(servers, key=lambda one: (self._is_reachable(one), one not in avoid, self._successor_rank(one)))
+
+    async def offer_leadership(self, servers: set[int]) -> None:
+        """As leader, make one attempt to transfer leadership to the best of ``servers``, and wait until it ends."""
+        if self._driver.is_leader and (known := sorted(servers & self._raft.progress.keys())):
+            self._raft.transfer_leader(self._best_successor(known))
+            self._driver.schedule_outputs()
+            await self._wait_until(lambda: not self._raft.lead_transferee)
+
+    def nominate_successor(self, servers: set[int]) -> None:
+        """After stepping down in this term, ask one of ``servers`` to campaign, if any is connected."""
+        if connected := sorted(servers & self._transport.connected_peers()):
+            self._raft.nominate(max(connected, key=lambda one: self._transport.counters.peers[one].inbound_input_s))
+            self._driver.schedule_outputs()
 
     def _is_responsive(self, member_id: int) -> bool:
         progress = self._raft.progress.get(member_id)

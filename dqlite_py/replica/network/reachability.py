@@ -38,6 +38,10 @@ ADVICE_HANDSHAKE_FAILS: Final = (
     "a process listens at that address, so the member is probably running: check the peer "
     "certificates, the token and the clock on both sides, and the log of that member"
 )
+ADVICE_SILENT: Final = (
+    "check whether its machine is off, frozen or out of memory, and whether the network drops its packets, "
+    "or only the large ones (a wrong MTU)"
+)
 
 
 class UnreachablePeers:
@@ -108,8 +112,9 @@ class UnreachablePeers:
             return UPGRADE_ADVICE
         if advice := self.advice_after_move():
             return advice
+        is_silent = member_id in self._transport.silent_peers()
         if member_id in self._transport.listening_peers():
-            return ADVICE_HANDSHAKE_FAILS
+            return ADVICE_SILENT if is_silent else ADVICE_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
         voters = [one.id for one in catalog.members if not one.is_learner]
         leader = catalog.member(self._raft.leader_id)
@@ -119,7 +124,8 @@ class UnreachablePeers:
             advice = ADVICE_WITNESS_OVERFLOWED
         else:
             advice = f"if it is permanently lost, run `dqlite-py member remove {member_id:x}`"
-        return f"start the member or restore the network connection to it; {advice}"
+        first_step = ADVICE_SILENT if is_silent else "start the member or restore the network connection to it"
+        return f"{first_step}; {advice}"
 
     def advice_after_move(self) -> str:
         """Return the command that reconnects this member, if it has moved and cannot find a quorum; otherwise "".
@@ -151,6 +157,8 @@ class UnreachablePeers:
         catalog, transport = self._env.history.latest.catalog, self._transport
         alive = (transport.listening_peers() | transport.inbound_members()) - transport.connected_peers()
         if names := [_label(one) for one in catalog.members if one.id in alive]:
+            if alive <= transport.silent_peers():
+                return f"first repair the connection to {', '.join(names)}, which may still be running: {ADVICE_SILENT}"
             return (
                 f"first repair the connection to {', '.join(names)}, which is still running: check the peer "
                 "certificates, the token and the firewall"
@@ -266,6 +274,8 @@ class PeerView:
                 f"registered URL is wrong, run `dqlite-py member update {own.id:x} --peer-urls URL` on another "
                 "member",
             )
+        if delay := self._env.catch_up.own_delay_as_logged():
+            return NotReadyReason(f"this member has no leader yet, and {delay.reason}", delay.remedy)
         return NotReadyReason("no leader has been elected yet", "check the logs of the other members")
 
 

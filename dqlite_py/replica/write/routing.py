@@ -37,6 +37,7 @@ from dqlite_py.replica.write.leadership import Leadership
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 # For a forwarded deletion of any number of keys. The leader still limits the wait before it runs.
 _LONG_WRITE_TIMEOUT_S = 3600.0
+_FORMER_LEADER_PATIENCE = 0.2  # in election timeouts, for an overdue response
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
 
@@ -67,6 +68,26 @@ class LeaderRouter:
         self._handlers: dict[str, CallHandler] = {}
         self._waiting = 0
         self._waiting_bytes = 0
+        self._leader_id = 0  # the last known one
+        self._former_leaders: dict[int, float] = {}  # each with the time at which it was replaced
+
+    def abandon_calls_to_former_leaders(self) -> None:
+        """Fail the calls to a replaced leader that does not respond. Call this every punctual tick.
+
+        A former leader that does respond knows which of the calls had no effect, so those can be retried.
+        """
+        leader_id = self._raft.leader_id
+        if not leader_id or (leader_id == self._leader_id and not self._former_leaders):
+            return
+        now_s = self._clock.now_s()
+        self._former_leaders[self._leader_id], self._leader_id = now_s, leader_id
+        patience_s = _FORMER_LEADER_PATIENCE * self._raft.election_tick * self._limits.tick_interval_s
+        for member_id, replaced_s in list(self._former_leaders.items()):
+            if member_id == leader_id or now_s - replaced_s > self._timeout_s:
+                del self._former_leaders[member_id]
+            elif self._transport.response_delay_s(member_id) > patience_s:
+                del self._former_leaders[member_id]
+                self._transport.abandon_calls(member_id)
 
     def register(self, method: str, handler: CallHandler) -> None:
         """Register ``handler`` for the peer call ``method``, for remote and local callers."""

@@ -1,0 +1,114 @@
+"""Automatic leadership transfers away from a sick leader."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.space_monitor import SpaceMonitor
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core.catch_up import SICKNESSES, Cause
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.health.diagnosis import SelfDiagnosis
+from dqlite_py.replica.health.readiness import Readiness
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.storage.database_set import DatabaseSet
+
+_MIN_PAUSE_S: Final = 3.0  # between two attempts; shorter than the request timeout
+_MAX_PAUSE_S: Final = 600.0
+_ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
+# A slow disk is not among them: a leader commits with the others' disks, and so serves its own clients too.
+_UNFIT_TO_LEAD: Final = (Cause.NO_SPACE, Cause.NO_INODES, Cause.STARVED, Cause.NETWORK)
+
+
+@dataclass(eq=False, repr=False)
+class SickLeaderHandoff:
+    """Gives up leadership when another server would serve the cluster better. Event loop only.
+
+    The load of leading may itself cause a diagnosis on every member in turn, so each attempt doubles
+    the pause before the next. A leader whose disk blocks the cluster does not wait for that pause.
+    """
+
+    _env: ReplicaEnv
+    _driver: RaftDriver
+    _checkpointer: Checkpointer
+    _databases: DatabaseSet
+    _membership: MembershipChanger
+    _space_monitor: SpaceMonitor
+    _diagnosis: SelfDiagnosis
+    _readiness: Readiness
+
+    def __post_init__(self) -> None:
+        self._raft = self._driver.raft
+        self._tried_s = -math.inf  # when the last attempt ended
+        self._pause_s = _MIN_PAUSE_S
+        self._led_term = 0  # the term in which this member led at the previous tick, or 0
+
+    def transfer_if_sick(self) -> None:
+        """Start a leadership transfer if one is due. Call this every tick."""
+        raft, waited_s = self._raft, self._env.clock.now_s() - self._tried_s
+        if self._led_term and self._led_term == raft.term and not raft.leader_id:
+            # A leader that receives nothing may still have sent heartbeats, so the others' timeouts have just begun.
+            self._membership.nominate_successor(self._healthy_voters() & self._servers())
+        self._led_term = raft.term if raft.leader_id == raft.id else 0
+        if not self._led_term or raft.lead_transferee or waited_s < _MIN_PAUSE_S:
+            return
+        if self._is_blocked_by_full_disk(waited_s):
+            self._begin("its disk is full", self._healthy_voters() & self._servers() or self._active_voters())
+        elif self._readiness.is_held_up_by_disk:
+            self._begin("its disk is too slow", self._healthy_voters())
+        elif self._diagnosis.reasons and waited_s >= self._pause_s:
+            reasons = [reason for cause, reason in self._diagnosis.reasons.items() if cause in _UNFIT_TO_LEAD]
+            if reasons and self._is_quorum(healthy := self._healthy_voters()):
+                self._pause_s = min(_MAX_PAUSE_S, 2 * (self._pause_s if waited_s < 2 * _MAX_PAUSE_S else _MIN_PAUSE_S))
+                self._begin(reasons[0], healthy)
+
+    def _is_blocked_by_full_disk(self, waited_s: float) -> bool:
+        raft, databases = self._raft, self._databases
+        if self._driver.is_log_full and raft.stable_commit < raft.commit:
+            return True
+        if databases.operations_waiting_for_space and raft.applied < raft.commit:
+            return True
+        are_wals_stuck = self._checkpointer.lacks_space and not databases.wal_capacity.is_set()
+        if not are_wals_stuck or waited_s < _ALL_FULL_PAUSE_S:
+            return False
+        full = {key for key, report in self._space_monitor.recent_reports().items() if report.available_bytes <= 0}
+        return not self._servers() <= full
+
+    def _servers(self) -> set[int]:
+        return self._membership.other_voting_server_ids()
+
+    def _active_voters(self) -> set[int]:
+        """Return the other voters that have recently responded to a poll."""
+        return (self._space_monitor.recent_reports().keys() & self._raft.configuration.voters.ids) - {self._raft.id}
+
+    def _healthy_voters(self) -> set[int]:
+        reports = self._space_monitor.recent_reports()
+        sick = self._env.catch_up.members_with(Cause.DISK_FULL, *SICKNESSES)
+        return {
+            one
+            for one in (self._active_voters() & reports.keys()) - sick
+            if reports[one].available_bytes >= reports[one].floors.sql_in_place_bytes
+        }
+
+    def _is_quorum(self, voters: Collection[int]) -> bool:
+        return 2 * len(voters) > len(self._raft.configuration.voters.ids)
+
+    def _begin(self, reason: str, voters: set[int]) -> None:
+        if successors := voters & self._servers():
+            self._tried_s = math.inf
+            self._env.log_warning("this member is giving up leadership", {"reason": reason})
+            self._env.tasks.spawn(self._transfer_leadership(successors))
+
+    async def _transfer_leadership(self, successors: set[int]) -> None:
+        """Transfer leadership. If a bad network or a lack of CPU time prevents that, leave it to an election."""
+        term = self._raft.term
+        await self._membership.offer_leadership(successors)
+        is_unreliable = Cause.NETWORK in self._diagnosis.reasons or Cause.STARVED in self._diagnosis.reasons
+        if is_unreliable and self._raft.term == term and self._is_quorum(self._healthy_voters()):
+            self._raft.step_down()
+            self._driver.schedule_outputs()
+        self._tried_s = self._env.clock.now_s()

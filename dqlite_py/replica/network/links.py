@@ -1,0 +1,111 @@
+"""Detection of links that lose packets or hang in one direction, although their connections are open.
+
+The transport's pings raise a suspicion. Probes of all links then show whether this end is at fault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from dqlite_py.errors import OutcomeUnknown, RequestRefused, RequestTimeout
+from dqlite_py.peers.contract import RETRANSMISSION_S
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core.catch_up import Cause
+from dqlite_py.replica.core.env import ReplicaEnv
+
+LARGE_RESPONSE_CALL: Final = "link.large"
+LARGE_RESPONSE: Final = bytes(3000)  # two full Ethernet frames
+NETWORK_REMEDY: Final = "check the network of {} for packet loss, for a firewall rule, and for a wrong MTU"
+
+_PROBES: Final = 8  # of each link, one after another
+_MIN_LATE_PROBES: Final = 2
+_EVIDENCE_S: Final = 3.0  # for how long late probes count
+_REPORT_LIFETIME_S: Final = 15.0  # a link that hangs is closed, and works again until the next large packet
+_BUSY_BYTES: Final = 256 << 10  # a probe may wait behind this much data on a slow link
+# A working inbound connection has a ping every second. An outbound one has a keepalive at least every third.
+_MAX_INBOUND_GAP_S: Final = 1.3
+_MAX_OUTBOUND_GAP_S: Final = 3.5
+_MIN_IMPAIRED_LINKS: Final = 2  # a single link does not show which end is at fault
+
+
+@dataclass(slots=True)
+class _Link:
+    late_pongs: int  # at the last check
+    hung_checks: int = 0  # consecutive ones
+    failed_s: float = -math.inf  # when probes were last late
+
+    @property
+    def is_hung(self) -> bool:
+        return self.hung_checks > 1  # after a pause, one connection resumes before the other
+
+
+class LinkMonitor:
+    """Judges the links to the other voters. It sends nothing while all of them work. Event loop only."""
+
+    def __init__(self, env: ReplicaEnv, driver: RaftDriver, transport: PeerTransport) -> None:
+        self._env = env
+        self._driver = driver
+        self._transport = transport
+        self._peers = transport.counters.peers
+        self._links: dict[int, _Link] = {}  # of the connected voters, as of the last check
+        self._next_probe_s = -math.inf
+
+    def forget(self) -> None:
+        """Discard the evidence, because this process was too late to measure the network."""
+        self._links = {}
+
+    def check(self) -> bool:
+        """Sample the links, and return whether this member's own network is at fault."""
+        now_s, voters = self._env.clock.now_s(), self._driver.raft.configuration.voters.ids
+        known, self._links = self._links, {}
+        is_suspect, impaired = False, 0
+        for member_id in sorted(self._transport.connected_peers() & voters):
+            link = self._links[member_id] = known.get(member_id) or _Link(self._peers[member_id].late_pongs)
+            is_suspect |= self._sample(member_id, link)
+            impaired += link.is_hung or now_s - link.failed_s < _EVIDENCE_S
+        if is_suspect and known and now_s >= self._next_probe_s:
+            self._next_probe_s = math.inf
+            self._env.tasks.spawn(self._probe_all(self._links))
+        return impaired >= _MIN_IMPAIRED_LINKS and len(self._links) - impaired < len(voters) // 2
+
+    def _sample(self, member_id: int, link: _Link) -> bool:
+        """Update a link from the transport's counters, and return whether it is suspect."""
+        peer = self._peers[member_id]
+        has_gap = not -_MAX_OUTBOUND_GAP_S < peer.outbound_input_s - peer.inbound_input_s < _MAX_INBOUND_GAP_S
+        link.hung_checks = link.hung_checks + 1 if has_gap and member_id in self._transport.inbound_members() else 0
+        was_late, link.late_pongs = peer.late_pongs > link.late_pongs, peer.late_pongs
+        return was_late or link.hung_checks > 0 or self._transport.response_delay_s(member_id) > RETRANSMISSION_S
+
+    async def _probe_all(self, links: dict[int, _Link]) -> None:
+        """Probe the links. On a leader whose other links work, report the members whose link hangs."""
+        began_s, delays = self._env.clock.now_s(), self._env.catch_up
+        await asyncio.gather(*(self._probe(member_id, link) for member_id, link in links.items()))
+        if self._driver.is_leader and any(not one.is_hung and one.failed_s < began_s for one in links.values()):
+            for member_id in (one for one, link in links.items() if link.is_hung):
+                reason = "its link to the leader hangs in one direction, as it does if large packets are dropped"
+                remedy = NETWORK_REMEDY.format(delays.name_of(member_id))
+                delays.report(member_id, Cause.NETWORK, reason, remedy, _REPORT_LIFETIME_S)
+        self._next_probe_s = began_s + self._driver.election_timeout_s
+
+    async def _probe(self, member_id: int, link: _Link) -> None:
+        """Request large responses, because acknowledgements may arrive although forwarded writes do not."""
+        peer, late = self._peers[member_id], 0
+        # A long election timeout shows that delays are expected.
+        timeout_s = RETRANSMISSION_S * max(1.0, self._driver.election_timeout_s)
+        timeout_s += 2 * min(peer.last_round_trips_s, default=0.0)
+        with suppress(RequestRefused, OutcomeUnknown):  # the connection has ended, or release 0.5.0 refuses the call
+            for _ in range(_PROBES):
+                if peer.bytes_sent + peer.bytes_received - peer.bytes_at_prompt_pong > _BUSY_BYTES:
+                    return
+                try:
+                    await self._transport.call(member_id, LARGE_RESPONSE_CALL, b"", timeout_s)
+                except RequestTimeout:
+                    late += 1
+                if late == _MIN_LATE_PROBES:
+                    link.failed_s = self._env.clock.now_s()
+                    return
