@@ -9,8 +9,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is down"
-          description: Check its log and start it. If the machine is permanently lost, replace the member (docs/cluster-management.md). That requires a quorum; without one, see docs/disaster-recovery.md.
+          summary: "{{ $labels.instance }} is down or does not respond"
+          description: Run `dqlite-py status` on its machine, and check its log. It may be stopped or frozen, or its disk may be read-only. If the machine is permanently lost, replace the member (docs/cluster-management.md). That requires a quorum; without one, see docs/disaster-recovery.md.
       - alert: MemberUnreachable
         expr: max by (job, Remote) (etcd_network_active_peers) == 0
         for: 5m
@@ -18,13 +18,20 @@ groups:
         annotations:
           summary: "No server can reach the member {{ $labels.Remote }}"
           description: Run `dqlite-py status --cluster` for its name and the remedy. In Kubernetes, look for a pending pod.
+      - alert: MemberUnhealthy
+        expr: max by (job, member, cause) (dqlite_member_fault) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The machine of member {{ $labels.member }} has a fault: {{ $labels.cause }}"
+          description: Run `dqlite-py status --cluster` for the details and the remedy. The cluster may not tolerate a fault of another machine.
       - alert: NoLeader
         expr: etcd_server_has_leader == 0 unless on (job, instance) dqlite_read_replica_data_age_seconds
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no leader and cannot serve writes"
-          description: Run `dqlite-py status --cluster`. Start enough members for a quorum, and check that they can reach each other. If a majority is permanently lost, see docs/disaster-recovery.md.
+          description: Run `dqlite-py status --cluster` to see which members are down, unhealthy or cut off. If a majority is permanently lost, see docs/disaster-recovery.md.
       - alert: Alarm
         expr: etcd_debugging_server_alarms > 0
         labels: {severity: critical}
@@ -53,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has seen more than 3 leader changes in 15 minutes"
-          description: Check for a slow disk, an unreliable network or an overloaded CPU. If the delays are expected, raise `--election-timeout` on all members.
+          description: Check for a slow disk, an unreliable network or an overloaded CPU. `dqlite-py status --cluster` names a member with such a fault.
       - alert: SlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
         for: 10m
@@ -76,7 +83,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
-          description: Free some space on that disk, or delete data, before the cluster refuses writes (docs/disk-space.md).
+          description: Free some space on that disk, or delete data, before the cluster refuses SQL writes (docs/disk-space.md).
       - alert: DiskFull
         expr: >-
           dqlite_disk_available_bytes < 1.125 * dqlite_disk_sql_floor_bytes
@@ -85,7 +92,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, so SQL databases cannot grow"
-          description: Puts will be refused next. Free some space on that disk, or delete data (docs/disk-space.md). Writes then resume automatically.
+          description: Puts continue while a quorum has space. Free some space on that disk, or delete data (docs/disk-space.md). Writes then resume automatically.
       - alert: DamagedPage
         expr: increase(dqlite_damaged_pages_total[1h]) > 0
         labels: {severity: warning}

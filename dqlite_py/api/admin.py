@@ -18,6 +18,7 @@ from dqlite_py.errors import NoLeader, ReadInterrupted, ReadOvertaken
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.catch_up import SICKNESSES
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.sql.integrity_check import supervised_problems
@@ -104,12 +105,8 @@ class AdminHandlers:
             backup_settings=backup_health.describe_settings(self.backups, (item.name for item in replica.members())),
             disks=_disk_messages(replica),
             database_bytes=replica.db_size_bytes + sum(one.size_bytes for one in replica.databases.list_databases()),
-            delays=[
-                pb.CatchUpDelay(
-                    member_id=one.member_id, is_blocked=one.is_blocked, reason=one.reason, remedy=one.remedy
-                )
-                for one in replica.stats.catch_up_delays()
-            ],
+            delays=_delay_messages(replica),
+            faults=_fault_messages(replica),
             advice_after_move=replica.advice_after_move(),
             refused_joins=self.list_refused_joins(),
             auth_enabled=self.is_auth_enabled(),
@@ -202,6 +199,22 @@ def _listed_member(member: Member) -> pb.ListedMember:
     )
 
 
+def _delay_messages(replica: Replica) -> list[pb.CatchUpDelay]:
+    return [
+        pb.CatchUpDelay(member_id=one.member_id, is_blocked=one.is_blocked, reason=one.reason, remedy=one.remedy)
+        for one in replica.stats.catch_up_delays()
+        if one.cause not in SICKNESSES
+    ]
+
+
+def _fault_messages(replica: Replica) -> list[pb.MemberFault]:
+    return [
+        pb.MemberFault(member_id=one.member_id, cause=one.cause, reason=one.reason, remedy=one.remedy)
+        for one in replica.stats.catch_up_delays()
+        if one.cause in SICKNESSES
+    ]
+
+
 def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
     return [
         pb.DiskSpace(
@@ -229,6 +242,7 @@ def _peer_messages(replica: Replica) -> list[pb.SeenMember]:
             version=versions.get(member.id, ""),
             sqlite=sqlite.get(member.id, ""),
             election_timeout_wanted_ms=timeouts_ms.get(member.id, 0),
+            is_silent=member.id in replica.stats.silent_peers(),
             is_too_old=member.id in replica.too_old_members(),
         )
         for member in replica.members()

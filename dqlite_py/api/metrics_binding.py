@@ -25,6 +25,7 @@ from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.admin_pb2 import BackupDestination
+from dqlite_py.replica.core.catch_up import SICKNESSES
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.sql.data_age import DataAge
@@ -259,6 +260,15 @@ def _disk(sources: MetricSources) -> MetricGetters:
     }
 
 
+def _member_faults(replica: Replica) -> MetricValues:
+    """Return a series for each known fault. Without a leader, this member may itself be the one that is cut off."""
+    names = {member.id: member.name or f"{member.id:x}" for member in replica.members()}
+    faults = [(one.member_id, one.cause) for one in replica.stats.catch_up_delays() if one.cause in SICKNESSES]
+    if replica.leader_id:
+        faults += [(member_id, "unresponsive") for member_id in replica.stats.silent_peers()]
+    return {(names[member_id], cause): 1 for member_id, cause in faults if member_id in names}
+
+
 def _peers(replica: Replica) -> MetricGetters:
     stats, own = replica.stats, f"{replica.member_id:x}"
 
@@ -269,6 +279,7 @@ def _peers(replica: Replica) -> MetricGetters:
         return each(lambda peer: getattr(stats.peer_counters()[peer], name), *before)
 
     return {
+        "dqlite_member_fault": lambda: _member_faults(replica),
         "etcd_network_known_peers": each(lambda _peer: 1, own),
         "etcd_network_active_peers": each(lambda peer: peer in stats.connected_peers(), own),
         "etcd_network_disconnected_peers_total": peer_counter("disconnects", own),

@@ -14,11 +14,12 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, FailureDiagnosis, diagnose_connection
+from dqlite_py.cli.diagnosis import FailureDiagnosis, diagnose_connection
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget
 from dqlite_py.cli.rpc import ServerCallFailed
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
 from dqlite_py.session.failover import FailoverClient
+from dqlite_py.status.formatting import NO_RESPONSE_REASON
 
 NOTICE_DELAY_S: Final = 1.0  # before "still trying" is printed
 PROBE_INTERVAL_S: Final = 0.2
@@ -46,7 +47,7 @@ def abort_if_cannot_connect(targets: Sequence[ServerTarget], give_up: Callable[[
             diagnoses = [diagnose_connection(target) for target in targets]
             if not all(one.cause for one in diagnoses):
                 return  # a server is up; give it time for an election
-            is_silent = any(one.cause == NO_RESPONSE_TEXT for one in diagnoses)  # it may be busy
+            is_silent = any(one.cause == NO_RESPONSE_REASON for one in diagnoses)  # it may be busy
             is_futile = all(one.is_permanent for one in diagnoses)
             if is_futile or time.monotonic() - began_s > GIVE_UP_AFTER_S * (1 + is_silent):
                 obstacles.extend(diagnoses)
@@ -99,7 +100,7 @@ def abort_if_servers_stay_down(
             if not has_printed and (is_lost or servers.retry_reason):
                 has_printed = True
                 _print_waiting(targets)
-            if any(one.cause == NO_RESPONSE_TEXT for one in diagnoses):
+            if any(one.cause == NO_RESPONSE_REASON for one in diagnoses):
                 lost_s = now_s  # it may only be busy
             if is_lost and now_s - lost_s > RESTART_GRACE_S:
                 obstacles[:] = diagnoses

@@ -30,9 +30,12 @@ from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
+from dqlite_py.status.faults import FROZEN_ADVICE
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
+    LATE_RESPONSE_REASON,
     NO_CONNECTION_REASON,
+    NO_RESPONSE_REASON,
     NO_SUCH_HOST_REASON,
     format_date,
 )
@@ -76,7 +79,6 @@ ADVICE_BY_ETCD_TEXT: Final = {
 
 MAX_REPLY_BYTES: Final = 1 << 16
 DEFAULT_METRICS_PORT: Final = 2381  # the default of --listen-metrics-urls
-NO_RESPONSE_TEXT: Final = "the server accepts connections but does not respond"
 CLIENT_PORT_ADVICE: Final = "use the client port (--listen-client-urls, 2379 by default)"
 PEER_PORT_ADVICE: Final = f"if this is the peer port, {CLIENT_PORT_ADVICE}"
 RENEW_CERTIFICATE_ADVICE: Final = "replace the server's --cert-file and --key-file"
@@ -101,7 +103,7 @@ def diagnose_status(code: str, text: str, target: ServerTarget) -> FailureDiagno
     If the server may not have been reached, this probes ``target``, which blocks for up to a few seconds.
     """
     if code == "DEADLINE_EXCEEDED":
-        return FailureDiagnosis("the server did not respond in time", RUN_STATUS_ADVICE)
+        return FailureDiagnosis(LATE_RESPONSE_REASON, RUN_STATUS_ADVICE)
     message = printable(" ".join(text.split()))
     remedy = next((advice for words, advice in ADVICE_BY_ETCD_TEXT.items() if words in message), "")
     diagnosis = FailureDiagnosis(message, ADVICE_BY_REASON.get(released_errors.reason_of_status(code, text), remedy))
@@ -185,7 +187,7 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
         return _diagnose_tls(target) if has_tls else _diagnose_plaintext(target)
     except TimeoutError:
         return FailureDiagnosis(
-            NO_RESPONSE_TEXT, f"try another server with --endpoints, and make sure to {CLIENT_PORT_ADVICE}"
+            NO_RESPONSE_REASON, f"try another server with --endpoints. For this one, {FROZEN_ADVICE}"
         )
     except (OSError, DqliteError):
         return FailureDiagnosis()

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.cli.dismissed_services import with_dismissals
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.cli.k3s_findings import local_k3s_findings
 from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.stopped_services import with_local_causes
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
 from dqlite_py.cli.usage_scan import describe_largest_consumer
@@ -55,7 +55,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     endpoints or their cluster have a problem, or, with --cluster, if any member has one. On an
     installed server, a k3s that does not use this datastore is reported too.
     """
-    first = with_dismissals(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
+    first = with_local_causes(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
     view, problems = _poll_until_stable(first, partial(refresh_survey, tls=tls, all_members=cluster))
     if output == "json":
         print_rows([status_row(view, report) for report in view.reports], output)
@@ -146,6 +146,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "webhooks": list(map(webhook_row, report.description.webhooks)),
         "read_replica": view.is_permanent_learner(report.member_id),
         "data_age_s": _known_data_age_s(report),
+        "faults": sorted(view.fault_causes(report.member_id)),
         "leader_priority": report.description.leader_priorities.get(report.member_id),
     }
 

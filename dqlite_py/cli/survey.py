@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Final, TypeVar, cast
 
-from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, RUN_STATUS_ADVICE, fetch_server_certificate
+from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE, fetch_server_certificate
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer, client_addresses
+from dqlite_py.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer
 
 R = TypeVar("R")
 
@@ -84,19 +84,8 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
 def _build_view(taken_s: float, queried: Iterable[ServerReport | UnreachableServer]) -> ClusterView:
     results = list(queried)
     answers = tuple(one for one in results if isinstance(one, ServerReport))
-    listed = {address for one in answers for member in one.members for address in client_addresses(member)}
     silences = (one for one in results if isinstance(one, UnreachableServer))
-    return ClusterView(taken_s, answers, tuple(_drop_port_advice(one, listed) for one in silences))
-
-
-def _drop_port_advice(silence: UnreachableServer, listed: Collection[str]) -> UnreachableServer:
-    """Remove the "wrong port" advice from a timeout error if the port is known to be right.
-
-    ``silence`` describes a server that did not respond. Its port is known to be right if its
-    address is in ``listed``, the client addresses that the members advertise.
-    """
-    is_hanging = silence.reason == NO_RESPONSE_TEXT and str(silence.target) in listed
-    return replace(silence, remedy="") if is_hanging else silence
+    return ClusterView(taken_s, answers, tuple(silences))
 
 
 def _in_parallel(work: Callable[..., R], *arguments: Iterable[Any]) -> list[R]:

@@ -187,11 +187,17 @@ METRIC_FAMILIES: Mapping[str, MetricFamily] = {
     "dqlite_database_files_replaced_total": _counter(
         "Damaged database files that were replaced with another member's copy."
     ),
+    "dqlite_member_fault": _gauge(
+        "A current fault (1) of any member's machine. The causes are no-space, no-inodes, slow-disk, starved, "
+        "network and unresponsive.",
+        "member",
+        "cause",
+    ),
     "dqlite_disk_free_bytes": _gauge("Free space on the disk of the data directory."),
     "dqlite_disk_size_bytes": _gauge("Total size of the disk of the data directory."),
     "dqlite_disk_available_bytes": _gauge("Free space minus what the log and the next checkpoint still need."),
     "dqlite_disk_sql_floor_bytes": _gauge("Available space below which SQL databases cannot grow."),
-    "dqlite_disk_keys_floor_bytes": _gauge("Available space below which puts are refused with NOSPACE."),
+    "dqlite_disk_keys_floor_bytes": _gauge("Available space that a quorum needs, or puts are refused with NOSPACE."),
     "dqlite_snapshot_last_success_timestamp_seconds": _gauge(
         "Unix time of the newest scheduled snapshot, or 0 if there is none. With two destinations, this is the "
         "earlier of their times."

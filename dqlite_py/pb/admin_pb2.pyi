@@ -235,6 +235,7 @@ class DescribeResponse(_message.Message):
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     DATA_AGE_S_FIELD_NUMBER: _builtins.int
     DIFFERING_REPLICAS_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
     DELAYS_FIELD_NUMBER: _builtins.int
     REFUSED_JOINS_FIELD_NUMBER: _builtins.int
     DATABASE_BYTES_FIELD_NUMBER: _builtins.int
@@ -307,6 +308,10 @@ class DescribeResponse(_message.Message):
         """The read replicas whose keys differed at this leader's last corruption check, and were not repaired."""
 
     @_builtins.property
+    def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberFault]:
+        """The known faults of all members' machines. Versions before 0.6.0 do not set it."""
+
+    @_builtins.property
     def delays(self) -> _containers.RepeatedCompositeFieldContainer[Global___CatchUpDelay]:
         """Why members have not caught up. Versions before 0.5.0 set none of the next three fields."""
 
@@ -336,6 +341,7 @@ class DescribeResponse(_message.Message):
         backup_settings: Global___BackupSettings | None = ...,
         data_age_s: _builtins.float | None = ...,
         differing_replicas: _abc.Iterable[_builtins.int] | None = ...,
+        faults: _abc.Iterable[Global___MemberFault] | None = ...,
         delays: _abc.Iterable[Global___CatchUpDelay] | None = ...,
         refused_joins: _abc.Iterable[Global___RefusedJoin] | None = ...,
         database_bytes: _builtins.int = ...,
@@ -344,7 +350,7 @@ class DescribeResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "faults", b"faults", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
@@ -519,7 +525,9 @@ class DiskSpace(_message.Message):
     keys_floor_bytes: _builtins.int
     """Writes that add keys or leases must leave this much available."""
     needs_second_copy: _builtins.bool
-    """Whether the member's release needs room for a second copy of the databases for every snapshot."""
+    """Whether the member's release needs room for a second copy of the databases for every snapshot.
+    Only 0.5.0 sets it, for its older peers.
+    """
     def __init__(
         self,
         *,
@@ -656,6 +664,7 @@ class SeenMember(_message.Message):
     SQLITE_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_WANTED_MS_FIELD_NUMBER: _builtins.int
     IS_TOO_OLD_FIELD_NUMBER: _builtins.int
+    IS_SILENT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     connected: _builtins.bool
     version: _builtins.str
@@ -666,6 +675,8 @@ class SeenMember(_message.Message):
     """The election timeout that the RTT to this member requires; 0 if the current one suffices."""
     is_too_old: _builtins.bool
     """Whether it is running, but its release is too old to form a cluster with the responding member."""
+    is_silent: _builtins.bool
+    """Whether connections to it time out, instead of being refused. Versions before 0.6.0 do not set it."""
     def __init__(
         self,
         *,
@@ -675,10 +686,11 @@ class SeenMember(_message.Message):
         sqlite: _builtins.str = ...,
         election_timeout_wanted_ms: _builtins.int = ...,
         is_too_old: _builtins.bool = ...,
+        is_silent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "election_timeout_wanted_ms", b"election_timeout_wanted_ms", "id", b"id", "is_too_old", b"is_too_old", "sqlite", b"sqlite", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "election_timeout_wanted_ms", b"election_timeout_wanted_ms", "id", b"id", "is_silent", b"is_silent", "is_too_old", b"is_too_old", "sqlite", b"sqlite", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -790,6 +802,37 @@ class CatchUpDelay(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CatchUpDelay: _TypeAlias = CatchUpDelay  # noqa: Y015
+
+@_typing.final
+class MemberFault(_message.Message):
+    """A fault of a member's disk, CPU or network. The member may keep up in spite of it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    cause: _builtins.str
+    """As in the metric dqlite_member_fault. Later versions may add values."""
+    reason: _builtins.str
+    remedy: _builtins.str
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+        cause: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "member_id", b"member_id", "reason", b"reason", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberFault: _TypeAlias = MemberFault  # noqa: Y015
 
 @_typing.final
 class RefusedJoin(_message.Message):

@@ -57,6 +57,10 @@ class ReplicaStats:
         witnesses = {member.id for member in members if member.is_witness}
         return transport.connected_peers() - (witnesses - transport.inbound_members())
 
+    def silent_peers(self) -> frozenset[int]:
+        """Return the members to which connections time out, instead of being refused."""
+        return self._components.transport.silent_peers()
+
     def disconnects(self, member_id: int) -> int:
         """Return how many of this member's connections to a peer have ended."""
         return self._components.transport.counters.peers[member_id].disconnects

@@ -9,7 +9,7 @@ from dqlite_py.pb.admin_pb2 import CatchUpDelay, DescribeResponse, DiskSpace
 from dqlite_py.pb.rpc_pb2 import Member
 from dqlite_py.status.disks import is_too_full_for_puts
 from dqlite_py.status.formatting import format_size
-from dqlite_py.status.problem import Finding, Severity
+from dqlite_py.status.problem import Finding, Severity, without_markup
 from dqlite_py.system.escaping import printable
 
 _PAIR: Final = 2  # with this many voting servers, each of them has the only other copy
@@ -35,7 +35,7 @@ def delay_finding(name: str, delay: CatchUpDelay, *, is_voter: bool, was_queried
     """Return the finding for a member that receives a snapshot, or cannot catch up."""
     return Finding(
         f"member {name} {'cannot catch' if delay.is_blocked else 'is catching'} up: {printable(delay.reason)}",
-        printable(delay.remedy).replace("`", r"\x60"),  # backticks in a remedy mark commands
+        without_markup(printable(delay.remedy)),
         Severity.CRITICAL if delay.is_blocked and is_voter else Severity.WARNING,
         is_transient=not delay.is_blocked,
         is_about_other_member=not was_queried,

@@ -13,6 +13,7 @@ from typing import Any, Final
 from dqlite_py.config import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.disks import is_low_on_space
+from dqlite_py.status.faults import SLOW_DISK_CAUSE
 from dqlite_py.status.findings import (
     ALARM_PATTERN,
     SECONDS_PER_DAY,
@@ -368,7 +369,8 @@ class ClusterDashboard:
                 "raise `LimitNOFILE`, or find the client that opens too many connections",
             )
         recent = self._sync_ms(report)
-        if recent is not None and recent > SLOW_FSYNC_MS:
+        is_diagnosed = SLOW_DISK_CAUSE in self._view.fault_causes(report.server.member_id)
+        if recent is not None and recent > SLOW_FSYNC_MS and not is_diagnosed:
             yield Finding(
                 f"the disk of {name} is slow: an fsync takes {format_measurement(recent)} ms on average",
                 "check whether another process is using the disk, or move the data directory to a faster one",

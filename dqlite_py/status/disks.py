@@ -35,19 +35,17 @@ def is_low_on_space(disk: DiskSpace) -> bool:
 
 
 def is_too_full_for_puts(disk: DiskSpace) -> bool:
-    """Return whether a member's disk is so full that the member refuses etcd puts.
-
-    If so, the member's NOSPACE alarm is attributed to the full disk rather than to the storage
-    quota.
-    """
+    """Return whether a member's disk is so full that it does not count toward a quorum for etcd's puts."""
     return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
 
 
-def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> Finding:
+def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool, stops_puts: bool) -> Finding:
     """Return the finding for a disk that is low on space: how much is left, and what stops working."""
     state, severity = f"nearly full; SQL writes stop at {format_size(disk.sql_floor_bytes)}", Severity.WARNING
     if is_learner:
         state = "nearly full, so this learner will fall behind"
+    elif is_too_full_for_puts(disk) and not stops_puts:
+        state, severity = "full, so SQL writes are refused, and puts depend on the other members", Severity.CRITICAL
     elif is_too_full_for_puts(disk):
         state, severity = "full, so SQL writes and puts are refused", Severity.CRITICAL
     elif disk.available_bytes < _FULL_FACTOR * disk.sql_floor_bytes:

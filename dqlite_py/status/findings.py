@@ -16,20 +16,24 @@ from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
 from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
+from dqlite_py.status import faults
 from dqlite_py.status.backup_settings import backup_setting_findings
 from dqlite_py.status.backups import backup_findings
 from dqlite_py.status.catch_up import VotingServer, delay_finding, delays_by_member, refused_join_findings, repair_risks
 from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
+    LATE_RESPONSE_REASON,
     NO_CONNECTION_REASON,
+    NO_PEER_RESPONSE_REASON,
+    NO_RESPONSE_REASON,
     NO_SUCH_HOST_REASON,
     PEER_UNREACHABLE_REASON,
     format_date,
     format_quantity,
 )
-from dqlite_py.status.problem import Finding, Severity, by_severity
-from dqlite_py.status.quotas import KEYSPACE_REMEDY, quota_findings
+from dqlite_py.status.problem import Finding, Severity, by_severity, without_markup
+from dqlite_py.status.quotas import KEYSPACE_REMEDY, USAGE_WARNING_RATIO, quota_findings
 from dqlite_py.status.webhooks import webhook_findings
 from dqlite_py.system.escaping import printable
 
@@ -89,6 +93,11 @@ class UnreachableServer:
         """
         return self.reason.startswith((CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, NO_SUCH_HOST_REASON))
 
+    @property
+    def is_hanging(self) -> bool:
+        """Whether a request reached the server's machine, but got no response."""
+        return self.reason in (NO_RESPONSE_REASON, LATE_RESPONSE_REASON, NO_PEER_RESPONSE_REASON)
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
@@ -118,6 +127,11 @@ class ClusterView:
     def delays(self) -> dict[int, admin_pb2.CatchUpDelay]:
         """The reason why a member has not caught up, for each member with a known reason."""
         return delays_by_member(report.description for report in self.reports)
+
+    @property
+    def member_faults(self) -> list[admin_pb2.MemberFault]:
+        """The known faults of the members' machines."""
+        return faults.distinct_faults((report.member_id, report.description) for report in self.reports)
 
     @property
     def auth_enabled(self) -> bool | None:
@@ -164,6 +178,14 @@ class ClusterView:
     def is_connected(self, member_id: int) -> bool:
         """Return whether any responding server has a peer connection to a member."""
         return any(observation.connected for observation in self.peer_observations(member_id))
+
+    def is_silent(self, member_id: int) -> bool:
+        """Return whether the connections of any responding server to a member time out."""
+        return any(observation.is_silent for observation in self.peer_observations(member_id))
+
+    def fault_causes(self, member_id: int) -> set[str]:
+        """Return the causes of the known faults of a member's machine."""
+        return {fault.cause for fault in self.member_faults if fault.member_id == member_id}
 
     def is_too_old(self, member_id: int) -> bool:
         """Return whether any responding server refuses a member because of that member's release."""
@@ -298,6 +320,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
         return  # lag is meaningless if the logs may have diverged
     # Each of these causes the symptoms of the next, whose remedies would then be misleading.
     yield from list(_too_old(now)) or list(_leadership(now, now_s)) or _cut_off_from_leader(now)
+    yield from _faults(now)
     yield from _alarms(now)
     yield from _low_disks(now)
     yield from _catch_up(now)
@@ -325,13 +348,48 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
         reason += ", although other members are connected to it"
         remedy = f"unless it is still starting, {ADVERTISE_ADVICE}"
         is_transient = True  # it may have just stopped, and its peers have not noticed yet
+    elif failure.is_hanging:
+        remedy = faults.FROZEN_ADVICE
+        if not now.is_connected(member.ID):
+            remedy = _remedy_with_removal(remedy, now, member)
     elif not remedy and now.is_connected(member.ID):
         remedy = "check its log; other members are still connected to it"
     elif reason == CONNECTION_REFUSED_REASON or not remedy:
-        first_steps = {CONNECTION_REFUSED_REASON: "start it", PEER_UNREACHABLE_REASON: START_OR_CHECK_ADVICE}
-        remedy = _remedy_with_removal(first_steps.get(reason, "check its machine and its log"), now, member)
+        first_steps = {
+            CONNECTION_REFUSED_REASON: faults.EXITED_ADVICE,
+            PEER_UNREACHABLE_REASON: _restart_advice(now, member),
+        }
+        otherwise = faults.SILENT_ADVICE if reason.startswith(NO_CONNECTION_REASON) else "check its machine and its log"
+        remedy = _remedy_with_removal(first_steps.get(reason, otherwise), now, member)
     problem = f"member {member_name(now, member.ID)} ({address}) is unreachable: {reason}"
     return Finding(problem, remedy, _severity_of_losing(now, [member.ID]), is_transient)
+
+
+def _restart_advice(now: ClusterView, member: rpc_pb2.Member) -> str:
+    """Return the first step for a member to which the others have no connection."""
+    return faults.SILENT_ADVICE if now.is_silent(member.ID) else START_OR_CHECK_ADVICE
+
+
+def _contact_advice(now: ClusterView) -> str:
+    """Return the remedy for running members that have no common leader, based on their faults and connections."""
+    running = {one.ID for one in now.members if now.report_of(one.ID) or now.is_connected(one.ID)}
+    links = [seen for member_id in running for seen in now.peer_observations(member_id)]
+    if any(seen.is_silent for seen in links):
+        return faults.DROPPED_PACKETS_ADVICE
+    if not links or not all(seen.connected for seen in links):
+        return PEER_NETWORK_ADVICE
+    sick = sorted({member_name(now, fault.member_id) for fault in now.member_faults})
+    return f"resolve the faults of {without_markup(_joined(sick))}" if sick else faults.CONNECTED_ADVICE
+
+
+def _isolation_advice(now: ClusterView) -> str:
+    """Return a first step if the only server that responded hears no other, and may be cut off itself; else ""."""
+    own, *others = now.reports
+    peers = own.description.others
+    reaches_a_machine = others or any(failure.is_hanging for failure in now.unreachable)
+    if reaches_a_machine or not peers or not all(seen.is_silent for seen in peers):
+        return ""
+    return f"check whether the network of {without_markup(_label(now, own))} drops packets. Otherwise, "
 
 
 def _severity_of_losing(now: ClusterView, member_ids: Iterable[int]) -> Severity:
@@ -416,7 +474,7 @@ def _two_leaders(now: ClusterView, by_leader: Sequence[ServerReport]) -> Finding
         )
     return Finding(
         f"two leaders: {names} follow different leaders, and {_label(now, by_leader[0])} has missed an election",
-        PEER_NETWORK_ADVICE,
+        _contact_advice(now),
         Severity.OUTAGE,
         is_transient=True,
     )
@@ -439,11 +497,12 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
         yield Finding(problem, remedy, Severity.OUTAGE, is_transient=True)
     elif lost and not known:
         reason, remedy = _explain_no_leader(now, voters, now_s)
+        remedy = _isolation_advice(now) + remedy
         yield Finding(f"no leader, so writes are unavailable{reason}", remedy, Severity.OUTAGE, is_transient=True)
     elif lost:
         yield Finding(
             f"the leader {member_name(now, known)} is not in contact with {_joined(_label(now, one) for one in lost)}",
-            PEER_NETWORK_ADVICE,
+            _contact_advice(now),
             _severity_of_losing(now, (one.member_id for one in lost)),
             is_transient=True,
         )
@@ -488,7 +547,7 @@ def _cut_off_from_leader(now: ClusterView) -> Iterator[Finding]:
             kind = "witness" if member.isWitness else "learner" if member.isLearner else "member"
             yield Finding(
                 f"{kind} {member_name(now, member.ID)} cannot reach the leader {member_name(now, leader_id)}",
-                PEER_NETWORK_ADVICE,
+                _contact_advice(now),
                 _severity_of_losing(now, [member.ID]),
                 is_transient=True,
                 is_about_other_member=own is None or not _lacks_connection(own, leader_id),
@@ -518,7 +577,7 @@ def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s
     ]
     reachable_count = every - len(missing)
     if reachable_count >= needed:
-        return f", although {reachable_count} of {every} voters responded", PEER_NETWORK_ADVICE
+        return f", although {reachable_count} of {every} voters responded", _contact_advice(now)
     if any(member.clientURLs and not now.why_unreachable(member) for member in missing):
         remedy = "run `dqlite-py status --cluster` to see which members are down"
         return f": a quorum needs {needed} of {every} voters", remedy
@@ -538,13 +597,18 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
     for member in missing:
         failure = now.why_unreachable(member)
         if now.is_connected(member.ID) or not (failure is None or failure.may_be_permanently_down):
+            if now.is_silent(member.ID) or (failure is not None and failure.is_hanging):
+                return (
+                    "check whether the missing members are frozen, out of memory or cut off. "
+                    f"If they are permanently lost, see {RECOVERY_PAGE}"
+                )
             return (
                 "start the missing members. If they are running, check their logs for connection and "
                 f"certificate errors. If they are permanently lost, see {RECOVERY_PAGE}"
             )
     if len(now.reports) == 1 or all(report.last_log_index is not None for report in now.reports):
         best = max(now.reports, key=lambda report: report.last_log_index or 0)
-        name = _label(now, best).replace("`", r"\x60")  # backticks in a remedy mark commands
+        name = without_markup(_label(now, best))
         survivor = name + (", which has the longest log," if now.reports[1:] else "")
     else:
         survivor = "the survivor with the highest committed index"
@@ -661,12 +725,37 @@ def _catch_up(now: ClusterView) -> Iterator[Finding]:
     yield from repair_risks(servers, data_bytes, has_witness=any(member.isWitness for member in now.members))
 
 
+def _faults(now: ClusterView) -> Iterator[Finding]:
+    """Yield a finding for each fault of a machine, except for a full disk that ``_low_disks`` reports with figures."""
+    members = {member.ID: member for member in now.members}
+    low = {member_id for member_id, disk in now.disks.items() if is_low_on_space(disk)}
+    for fault in now.member_faults:
+        member = members.get(fault.member_id)
+        if member is not None and not (fault.cause == faults.NO_SPACE_CAUSE and member.ID in low):
+            name, was_queried = member_name(now, member.ID), _was_queried(now, member)
+            yield faults.fault_finding(name, fault, is_voter=not member.isLearner, was_queried=was_queried)
+
+
+def _full_members(now: ClusterView) -> set[int]:
+    return {member_id for member_id, disk in now.disks.items() if is_too_full_for_puts(disk)}
+
+
+def _do_full_disks_stop_puts(now: ClusterView) -> bool:
+    """Return whether no quorum has space, or a NOSPACE alarm is active that the keyspace's quota does not explain."""
+    voters, full = [member for member in now.members if not member.isLearner], _full_members(now)
+    if sum(voter.ID not in full and _is_available(now, voter) for voter in voters) < quorum_size(voters):
+        return True
+    statuses = [report.status for report in now.reports]
+    has_alarm = any("alarm:NOSPACE" in line for status in statuses for line in status.errors)
+    return has_alarm and not any(0 < USAGE_WARNING_RATIO * status.dbSizeQuota < status.dbSize for status in statuses)
+
+
 def _low_disks(now: ClusterView) -> Iterator[Finding]:
     learners = {member.ID for member in now.members if member.isLearner}
     for member_id, disk in now.disks.items():
         if is_low_on_space(disk):
             name = member_name(now, member_id)
-            yield disk_finding(name, disk, is_learner=member_id in learners)
+            yield disk_finding(name, disk, is_learner=member_id in learners, stops_puts=_do_full_disks_stop_puts(now))
 
 
 def _alarms(now: ClusterView) -> Iterator[Finding]:
@@ -676,7 +765,7 @@ def _alarms(now: ClusterView) -> Iterator[Finding]:
     A NOSPACE alarm that is caused by a full disk is skipped. The full disk is reported separately,
     and that alarm clears by itself.
     """
-    full = {member_id for member_id, disk in now.disks.items() if is_too_full_for_puts(disk)}
+    full = _full_members(now) if _do_full_disks_stop_puts(now) else set()
     errors = dict.fromkeys(line for report in now.reports for line in report.status.errors)
     alarms: dict[str, list[str]] = {}
     for line in errors:
@@ -737,10 +826,10 @@ def _unconnected(now: ClusterView) -> Iterator[Finding]:
             continue  # it is running, and has a finding of its own
         label = f"{member_name(now, member.ID)} ({_joined(member.peerURLs)})"
         if member.isWitness:
-            remedy = _remedy_with_removal(START_OR_CHECK_ADVICE, now, member, " and join a new witness")
+            remedy = _remedy_with_removal(_restart_advice(now, member), now, member, " and join a new witness")
             problem = f"the witness {label} is unreachable, so the cluster cannot tolerate the loss of a server"
         else:
-            remedy = _remedy_with_removal(START_OR_CHECK_ADVICE, now, member)
+            remedy = _remedy_with_removal(_restart_advice(now, member), now, member)
             problem = f"member {label} is unreachable from {_joined(_label(now, one) for one in now.reports)}"
         severity = _severity_of_losing(now, [member.ID])
         yield Finding(problem, remedy, severity, is_transient=True, is_about_other_member=True)

@@ -7,6 +7,9 @@ from typing import Final
 
 CONNECTION_REFUSED_REASON: Final = "connection refused"
 NO_CONNECTION_REASON: Final = "connection attempt failed"
+NO_RESPONSE_REASON: Final = "the server accepts connections but does not respond"
+LATE_RESPONSE_REASON: Final = "the server did not respond in time"
+NO_PEER_RESPONSE_REASON: Final = "no response on the peer connection"
 NO_SUCH_HOST_REASON: Final = "no such host"
 PEER_UNREACHABLE_REASON: Final = "no peer connection"
 

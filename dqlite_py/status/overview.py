@@ -27,7 +27,7 @@ from dqlite_py.status.findings import (
     diagnose_cluster,
     member_name,
 )
-from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
+from dqlite_py.status.formatting import NO_PEER_RESPONSE_REASON, PEER_UNREACHABLE_REASON
 from dqlite_py.status.problem import Finding, Severity, by_severity, capitalize
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import SAMPLE_INTERVAL_S
@@ -98,7 +98,7 @@ class OverviewCollector:
         except PeerUnreachable:
             return PEER_UNREACHABLE_REASON
         except DqliteError:
-            return "no response on the peer connection"
+            return NO_PEER_RESPONSE_REASON
 
 
 def build_overview(

@@ -46,3 +46,8 @@ def by_severity(findings: Iterable[Finding]) -> list[Finding]:
 def capitalize(text: str) -> str:
     """Return ``text`` with its first letter in upper case, and the rest unchanged."""
     return text[:1].upper() + text[1:]
+
+
+def without_markup(text: str) -> str:
+    """Escape a name or a server's text for use in a remedy, where backticks mark commands."""
+    return text.replace("`", r"\x60")

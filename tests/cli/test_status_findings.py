@@ -121,7 +121,7 @@ def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) 
         with fake_status_servers(FakeStatus(1, "n1", members=listed)) as endpoints:
             code, _, [_, line] = status(capsys, endpoints)
     assert code == 1
-    assert "log" in line
+    assert "frozen" in line
     assert "removed" in line
 
 

@@ -31,6 +31,7 @@ STEADY: Final = f"x{MINUTES}"
 PROVOKED: Final[dict[str, dict[str, str]]] = {
     "ServerDown": {"up": f"0{STEADY}"},
     "MemberUnreachable": {'etcd_network_active_peers{Local="1",Remote="2"}': f"0{STEADY}"},
+    "MemberUnhealthy": {'dqlite_member_fault{member="n2",cause="starved"}': f"1{STEADY}"},
     "NoLeader": {"etcd_server_has_leader": f"0{STEADY}"},
     "Alarm": {'etcd_debugging_server_alarms{alarm_type="NOSPACE"}': f"1{STEADY}"},
     "WritesFail": {"etcd_server_proposals_failed_total": f"0+1{STEADY}"},

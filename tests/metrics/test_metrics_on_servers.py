@@ -80,6 +80,7 @@ DAMAGED = dict.fromkeys(
 OF_WITNESSES = dict.fromkeys(
     ("dqlite_witness_covers_servers", "dqlite_witness_log_entries"), "tests/cluster/test_witness.py"
 )
+OF_FAULTS = {"dqlite_member_fault": "tests/status/test_status_of_sick_members.py"}
 OF_EXTENSIONS = {"dqlite_sql_extension_mismatches": "tests/sql/test_sql_extensions_on_servers.py"}
 OF_REQUESTS = (
     "etcd_mvcc_put_total",
@@ -552,4 +553,5 @@ def test_every_series_is_covered_by_a_test() -> None:
         *DAMAGED,
         *OF_WITNESSES,
         *OF_EXTENSIONS,
+        *OF_FAULTS,
     }

@@ -7,17 +7,21 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT
 from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
-from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, PEER_UNREACHABLE_REASON
+from dqlite_py.status.formatting import (
+    CONNECTION_REFUSED_REASON,
+    NO_CONNECTION_REASON,
+    NO_RESPONSE_REASON,
+    PEER_UNREACHABLE_REASON,
+)
 from tests.kit.fakes.status_servers import FakeStatus, fake_status_servers
 from tests.status import fake_reports
 
 DEAD = (CONNECTION_REFUSED_REASON, f"{NO_CONNECTION_REASON} (No route to host)", "no such host (not known)")
 # These show a running process or, for the last, only a failed peer connection.
-NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
+NOT_PROVEN_DEAD = (NO_RESPONSE_REASON, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
 
 def server_report(member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int) -> ServerReport:

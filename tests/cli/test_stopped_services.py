@@ -1,10 +1,12 @@
-"""``dqlite-py status`` on a machine whose member was removed."""
+"""``dqlite-py status`` on a machine whose member cannot start."""
 
 from __future__ import annotations
 
+import errno
 import socket
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -37,3 +39,19 @@ def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
         assert "service rejoin" not in advice(f"127.0.0.1:{other.getsockname()[1]}")
         data.store_identity(MemberIdentity(3, 2, "n1"))  # a reset of this member supersedes the record
         assert "service rejoin" not in advice(address)
+
+
+@pytest.mark.parametrize("code", [errno.EROFS, errno.EACCES])
+def test_status_tells_a_read_only_disk_from_a_lack_of_permission(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], code: int
+) -> None:
+    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr(Layout, "state", tmp_path)
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(code, "")))
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{unused.getsockname()[1]}"
+        Layout().settings.mkdir()
+        Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
+        assert main(["status", f"--endpoints={address}"]) == 1
+    assert (f"{Layout().data} is read-only" in capsys.readouterr().err) == (code == errno.EROFS)

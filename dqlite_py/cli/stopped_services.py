@@ -1,0 +1,69 @@
+"""Lets ``dqlite-py status`` explain why a service on this machine cannot start."""
+
+from __future__ import annotations
+
+import errno
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from dqlite_py.cli.installer.layout import Layout, known_services, read_record
+from dqlite_py.errors import DqliteError
+from dqlite_py.status.findings import ClusterView, UnreachableServer
+from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
+
+# A user who merely lacks permission gets EACCES.
+_DISK_FAULT_BY_ERRNO: Final[dict[int | None, str]] = {
+    errno.EROFS: "is read-only",
+    errno.EPERM: "is read-only",
+    errno.EIO: "reports I/O errors",
+}
+
+
+def with_local_causes(view: ClusterView) -> ClusterView:
+    """Return ``view`` with the cause and the remedy for each such service that refused the connection."""
+    return replace(view, unreachable=tuple(map(_explained, view.unreachable)))
+
+
+def _explained(server: UnreachableServer) -> UnreachableServer:
+    from dqlite_py.cli.installer.installed import installed_settings  # a healthy cluster does not need this module
+
+    # Only root can read the files. Other users get general advice.
+    with suppress(DqliteError, OSError, KeyError, ValueError):
+        for layout in known_services() if server.reason == CONNECTION_REFUSED_REASON else ():
+            settings = installed_settings(layout)
+            if str(server.target) in (urlsplit(url).netloc for url in (settings.local_url, settings.client_url)):
+                directory = settings.data_directory
+                return _disk_fault(server, layout, directory) or _dismissal(server, layout, directory) or server
+    return server
+
+
+def _disk_fault(server: UnreachableServer, layout: Layout, directory: Path) -> UnreachableServer | None:
+    """Try to create a file, because a file system can refuse writes after an error without changing its flags."""
+    try:
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        if fault := _DISK_FAULT_BY_ERRNO.get(error.errno):
+            return UnreachableServer(
+                server.target,
+                f"{layout.unit} cannot run, because the disk of {directory} {fault}",
+                "find the cause with `journalctl -k`, and repair the file system or replace the disk",
+            )
+    return None
+
+
+def _dismissal(server: UnreachableServer, layout: Layout, directory: Path) -> UnreachableServer | None:
+    from dqlite_py.cluster.dismissal import DISMISSAL_FILE
+
+    dismissal, identity = read_record(directory / DISMISSAL_FILE), read_record(directory / "identity.json")
+    if not dismissal or any(int(dismissal[key], 16) != int(identity[key], 16) for key in ("cluster_id", "member_id")):
+        return None
+    return UnreachableServer(
+        server.target,
+        f"{layout.unit} does not start, because its member was removed from the cluster",
+        f"after a reset or a restore, run `dqlite-py service rejoin{layout.option} --server URL` with the URL of the "
+        f"recovered server. Otherwise, `journalctl -u {layout.name}` shows how to join again",
+    )

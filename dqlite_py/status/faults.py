@@ -1,0 +1,48 @@
+"""Findings about sick machines: the faults that members diagnose, and advice for members that do not respond."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dqlite_py.pb.admin_pb2 import DescribeResponse, MemberFault
+from dqlite_py.status.problem import Finding, Severity, without_markup
+from dqlite_py.system.escaping import printable
+
+# Values of ``MemberFault.cause``.
+NO_SPACE_CAUSE: Final = "no-space"
+SLOW_DISK_CAUSE: Final = "slow-disk"
+
+FROZEN_ADVICE: Final = (
+    "check whether its process is frozen or lacks CPU time or memory, and whether the network drops its packets"
+)
+SILENT_ADVICE: Final = (
+    "check whether its machine is off, frozen or out of memory, and whether the network drops its packets"
+)
+DROPPED_PACKETS_ADVICE: Final = (
+    "connections between running members time out, so check the network for packet loss, for a firewall rule, "
+    "and for a wrong MTU"
+)
+CONNECTED_ADVICE: Final = "the members are connected, so check their logs for slow disks and for a lack of CPU time"
+EXITED_ADVICE: Final = "start it. If it exits again, its log ends with the cause, such as a read-only disk"
+
+
+def distinct_faults(servers: Iterable[tuple[int, DescribeResponse]]) -> list[MemberFault]:
+    """Return one fault for each member and cause. A member's own report takes precedence."""
+    faults: dict[tuple[int, str], MemberFault] = {}
+    for server_id, described in servers:
+        for fault in described.faults:
+            key = fault.member_id, fault.cause
+            if fault.member_id == server_id or key not in faults:
+                faults[key] = fault
+    return list(faults.values())
+
+
+def fault_finding(name: str, fault: MemberFault, *, is_voter: bool, was_queried: bool) -> Finding:
+    """Return the finding for a fault. A member with a slow disk usually still serves, so that is a warning."""
+    return Finding(
+        f"member {name} is unhealthy: {printable(fault.reason)}",
+        without_markup(printable(fault.remedy)),
+        Severity.CRITICAL if is_voter and fault.cause != SLOW_DISK_CAUSE else Severity.WARNING,
+        is_about_other_member=not was_queried,
+    )
