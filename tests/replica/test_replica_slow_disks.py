@@ -11,6 +11,7 @@ from dqlite_py.errors import ConnectionLost, LeaderChanged
 from dqlite_py.replica.core.catch_up import Cause
 from tests.kit.simulation.scenarios import (
     assert_identical,
+    diagnoses,
     get,
     isolate,
     leader_of,
@@ -23,10 +24,6 @@ from tests.kit.simulation.scenarios import (
 )
 
 STALL_S = 30.0
-
-
-def diagnoses(member):
-    return {(one.member_id, one.cause) for one in member.replica.stats.catch_up_delays()}
 
 
 async def successor_of(cluster, old, limit_s):

@@ -158,6 +158,11 @@ def frames_entry(member: SimReplica, index: int) -> FramesEntry:
     return content
 
 
+def diagnoses(member: SimReplica) -> set[tuple[int, str]]:
+    """Return the member id and the cause of each fault or delay that ``member`` knows of."""
+    return {(one.member_id, one.cause) for one in member.replica.stats.catch_up_delays()}
+
+
 def rows_seen_by_sqlite(member: SimReplica, key: bytes) -> int:
     """Count the rows of a key as SQLite shows them now, speculation included."""
     query = "SELECT count(*) FROM revisions WHERE key = ?"
