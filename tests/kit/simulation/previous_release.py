@@ -21,6 +21,8 @@ from harness import released
 _PACKAGE = "previous_dqlite_py"
 _RELEASED_IMPORT = re.compile(r"(?<=from )dqlite_py(?=\.(raft|journal|peers|replica)\b)")
 _SHARED_MODULES = ("raft.messages", "raft.errors", "raft.confchange", "replica.contract")
+# The checkout's services use these attributes, which the released replica lacks. The values keep its behaviour.
+_NEWER_REPLICA_ATTRIBUTES = {"has_discarded_databases": False}
 
 
 class _RenamingLoader(SourceFileLoader):
@@ -44,6 +46,8 @@ def _install() -> None:
     sys.meta_path.insert(0, _RenamingLoader)
     for name in _SHARED_MODULES:
         sys.modules[f"{_PACKAGE}.{name}"] = import_module(f"dqlite_py.{name}")
+    for name, value in _NEWER_REPLICA_ATTRIBUTES.items():
+        setattr(import_module(f"{_PACKAGE}.replica.replica").Replica, name, value)
 
 
 def counterpart(definition: Any) -> Any:
