@@ -177,6 +177,7 @@ sim: $(DEV)
 	$(BIN)/python -m tests.simulation --young --first=$(FIRST_SEED) $(SIM)
 	$(BIN)/python -m tests.simulation --mixed --first=$(FIRST_SEED) $(SIM)
 	$(BIN)/python -m tests.simulation.restored_disks $(FIRST_SEED) 50
+	$(BIN)/python -m tests.simulation.sick_machines --first=$(FIRST_SEED) --seeds=50
 
 alchemy: $(DEV)
 	$(BIN)/python -m tests.alchemy --members 3 -rs

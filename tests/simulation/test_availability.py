@@ -1,0 +1,50 @@
+"""The availability rule under lasting faults; ``python -m tests.simulation.sick_machines`` runs any number of seeds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dqlite_py.errors import NoSpace
+from dqlite_py.kv.service import KvService
+from tests.simulation.availability import ROLES, Plan, Scenario, run
+from tests.simulation.consensus import Violation
+from tests.simulation.lasting_faults import FAULTS
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_majority_serves_while_its_leader_is_sick(tmp_path: Path, fault: str) -> None:
+    run(1, tmp_path, Plan(fault, "leader", episodes=1, duration_s=12.0).run, shape="3")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_majority_with_a_witness_serves_during_each_fault(tmp_path: Path, fault: str, role: str) -> None:
+    run(1, tmp_path, Plan(fault, role, episodes=1).run, shape="2+witness")
+
+
+@pytest.mark.parametrize("seed", [6, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 130))])
+@pytest.mark.extended
+def test_the_majority_serves_during_random_faults(tmp_path: Path, seed: int) -> None:
+    run(seed, tmp_path, Plan().run)
+
+
+@pytest.mark.extended
+def test_the_rule_fails_if_one_full_disk_refuses_all_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    put = KvService.put
+
+    async def scene(scenario: Scenario) -> None:
+        def refusing_put(service: KvService, request: Any) -> Any:
+            if any(member.disk.foreign_bytes for member in scenario.world.members):
+                raise NoSpace
+            return put(service, request)
+
+        monkeypatch.setattr(KvService, "put", refusing_put)
+        await Plan("full-disk", "follower", episodes=1).run(scenario)
+
+    with pytest.raises(Violation, match=r"full-disk.*longest pause.*NoSpace"):
+        run(1, tmp_path, scene, shape="3")
