@@ -105,6 +105,23 @@ class K3sCluster:
         for machine in self.machines:
             wait_for_k3s(machine)
 
+    def wait_for_local_connections(self) -> None:
+        """Wait until no proxy relays k3s's connections to another machine."""
+        if self.datastore == ETCD:
+            return
+        remote = "ss --no-header --tcp --numeric state established 'dport = :2379 and not dst 127.0.0.1'"
+        what = "k3s returns to its local member"
+        eventually(lambda: not any(one.check_output(remote) for one in self.machines), what, COMMAND_TIMEOUT_S, 0.5)
+
+    def reset_proxies(self) -> None:
+        """Restart the proxies, which would otherwise return to the local member later after each fault."""
+        if self.datastore == ETCD:
+            return
+        for machine in self.machines:
+            machine.check_output("systemctl restart dqlite-py.proxy")
+        self.wait_until_healthy()
+        self.wait_for_local_connections()
+
     def installed_release(self) -> str:
         """Return the release number of the dqlite_py that the machines run."""
         code = "from dqlite_py.version import RELEASE; print(RELEASE)"

@@ -114,6 +114,7 @@ def wait_for_leases(machines: Sequence[SystemdMachine]) -> None:
 
 def measure_row(cluster: K3sCluster, targets: Sequence[Target], row: Result, recovery_s: float) -> Result:
     """Inject a row's fault under a writer on each server, and return the measurements after the recovery."""
+    cluster.reset_proxies()
     wait_for_leases(cluster.machines)
     machines = {machine.name: machine for machine in cluster.machines}
     invocations = {name: invocation_id(machine) for name, machine in machines.items()}
@@ -131,6 +132,7 @@ def measure_row(cluster: K3sCluster, targets: Sequence[Target], row: Result, rec
         cluster.wait_until_healthy()
         recovered_s = time.monotonic()
         time.sleep(recovery_s)
+        cluster.wait_for_local_connections()
         loads = {name: result() for name, result in writers.items()}
     cluster.wait_until_healthy()
     return {
