@@ -51,6 +51,7 @@ from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCa
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.replica.network.discovery import PeerAddressDiscovery
+from dqlite_py.replica.network.links import LINK_PROBE_CALL
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -308,6 +309,7 @@ class ReplicaComponents:
         register = self.router.register
         register("log.held", self.membership.serve_match_indexes)
         register(SPACE_REPORT_CALL, self.space_monitor.serve_space_report)
+        register(LINK_PROBE_CALL, self._diagnosis.serve_link_probe)
         register(FITNESS_CALL, self._priority_handoff.serve_fitness)
         register(HOLD_CALL, self._priority_handoff.serve_hold)
         register(SNAPSHOT_OFFER_CALL, self._snapshot_space.serve_offer)

@@ -55,6 +55,7 @@ from dqlite_py.replica.core.read_index import AppliedIndex
 from dqlite_py.replica.health.diagnosis import SelfDiagnosis
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.replica.network.discovery import PeerAddressDiscovery
+from dqlite_py.replica.network.links import LINK_PROBE_CALL
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -331,6 +332,7 @@ class Witness:
         self._diagnosis = SelfDiagnosis(env, self.driver, self.transport, self.space_report)
         self.calls = WitnessCallRouter(raft, self.transport)
         self.calls.register(SPACE_REPORT_CALL, self._serve_space)
+        self.calls.register(LINK_PROBE_CALL, self._diagnosis.serve_link_probe)
         self.peer_view = PeerView(env, raft, self.transport, self._unreachable_peers, identity.versions)
         self.peer_url_publisher = PeerUrlPublisher(env, settings.peer_urls, self.peer_view, self.calls)
         self._unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls

@@ -82,6 +82,8 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
         assert await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1") == FULL
         await put(other, b"key")
         await set_available_space(full, 0)
+        await put(other, b"key")
+        await set_available_space(other, 0)
         assert isinstance(await outcome_of(put(other, b"more")), NoSpace)
         grant = KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=1, TTL=5))
         assert isinstance(await outcome_of(other.replica.write(grant)), NoSpace)
@@ -99,6 +101,7 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
 
         await set_available_space(full, PLENTY)
         await put(other, b"more")
+        await set_available_space(other, PLENTY)
         assert not await error_of(other, "CREATE TABLE t (v)", rows(1, 9000))
 
     with_table(tmp_path, scene)
@@ -239,12 +242,14 @@ def test_the_alarm_of_a_disk_clears_itself_and_a_stored_one_does_not(tmp_path: P
         leader = leader_of(cluster)
         full, other = others_than(cluster, leader)
         await set_available_space(full, FLOORS.keys_bytes - 1)
+        await set_available_space(leader, 0)
+        both = sorted([full.number, leader.number])
         await other.kv.alarm(request(rpc.AlarmRequest.DEACTIVATE, full))
         await leader.replica.transfer_leadership(other.number)
         assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
-        assert [await alarms(member) for member in cluster.members] == [[full.number]] * 3
+        assert [await alarms(member) for member in cluster.members] == [both] * 3
         await set_available_space(full, FLOORS.keys_bytes + MIB)
-        assert await alarms(leader) == [full.number]
+        assert await alarms(leader) == both
         await other.kv.alarm(request(rpc.AlarmRequest.ACTIVATE, leader))
         await set_available_space(full, PLENTY)
         assert [await alarms(member) for member in cluster.members] == [[leader.number]] * 3
@@ -255,7 +260,8 @@ def test_the_alarm_of_a_disk_clears_itself_and_a_stored_one_does_not(tmp_path: P
 def test_a_burst_of_puts_is_refused_before_the_next_report(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        full = others_than(cluster, leader)[0]
+        full, other = others_than(cluster, leader)
+        await set_available_space(other, 0)
         await set_available_space(full, FLOORS.keys_bytes + 250_000)
         stale = full.replica.space_report()
         full.parts.space_monitor._measure = lambda: stale
@@ -271,22 +277,26 @@ def test_members_that_are_down_and_learners_refuse_nothing(tmp_path: Path) -> No
         leader = leader_of(cluster)
         full = others_than(cluster, leader)[0]
         await set_available_space(await join(cluster, leader), 0)
-        await put(leader, b"with a full learner")
+        assert not await error_of(leader, rows(1, 9000))
         await set_available_space(full, 0)
-        assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
+        await put(leader, b"with a full learner and a full voter")
+        assert await error_of(leader, rows(1, 9000)) == FULL
         await full.crash()
         await asyncio.sleep(7)
-        await put(leader, b"key")
+        assert not await error_of(leader, rows(1, 9000))
 
-    run_scenario(tmp_path, scene)
+    with_table(tmp_path, scene)
 
 
 def test_the_disk_of_a_witness_counts(tmp_path: Path) -> None:
     async def scene(site: Any) -> None:
         leader = leader_of(site)
+        (other,) = others_than(site, leader)
+        await set_available_space(other, 0)
+        await put(leader, b"key")
         await set_available_space(site.witness, 0)
         assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
-        assert await alarms(leader) == [site.witness.number]
+        assert await alarms(leader) == sorted([other.number, site.witness.number])
         await set_available_space(site.witness, PLENTY)
         await put(leader, b"key")
 

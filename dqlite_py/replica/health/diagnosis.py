@@ -43,6 +43,7 @@ class SelfDiagnosis:
         self._driver = driver
         self._measure_space = measure_space
         self._links = LinkMonitor(env, driver, transport)
+        self.serve_link_probe = self._links.serve_probe
         self.reasons: dict[Cause, str] = {}  # the current faults; "it" is this member
         self._seen_s: dict[Cause, float] = {}
         self._checked_s = self._space_checked_s = self._late_s = -math.inf

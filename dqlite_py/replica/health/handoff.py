@@ -19,6 +19,8 @@ from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _MIN_PAUSE_S: Final = 3.0  # between two attempts; shorter than the request timeout
 _MAX_PAUSE_S: Final = 600.0
+_HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a transfer aborts
+_STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
 # A slow disk is not among them: a leader commits with the others' disks, and so serves its own clients too.
 _UNFIT_TO_LEAD: Final = (Cause.NO_SPACE, Cause.NO_INODES, Cause.STARVED, Cause.NETWORK)
@@ -59,7 +61,7 @@ class SickLeaderHandoff:
         if self._is_blocked_by_full_disk(waited_s):
             self._begin("its disk is full", self._healthy_voters() & self._servers() or self._active_voters())
         elif self._readiness.is_held_up_by_disk:
-            self._begin("its disk is too slow", self._healthy_voters())
+            self._begin("its disk is too slow", self._voters_with_better_disks())
         elif self._diagnosis.reasons and waited_s >= self._pause_s:
             reasons = [reason for cause, reason in self._diagnosis.reasons.items() if cause in _UNFIT_TO_LEAD]
             if reasons and self._is_quorum(healthy := self._healthy_voters()):
@@ -78,6 +80,15 @@ class SickLeaderHandoff:
         full = {key for key, report in self._space_monitor.recent_reports().items() if report.available_bytes <= 0}
         return not self._servers() <= full
 
+    def _voters_with_better_disks(self) -> set[int]:
+        pending_s = self._driver.write_times.pending_s
+        if pending_s < _HICCUP_S and Cause.SLOW_DISK not in self._diagnosis.reasons:
+            return set()
+        healthy = self._healthy_voters() & self._servers()
+        if healthy or pending_s < _STALL_S or self._raft.stable_commit == self._raft.commit:
+            return healthy
+        return self._active_voters()  # they have committed entries without this disk
+
     def _servers(self) -> set[int]:
         return self._membership.other_voting_server_ids()
 
@@ -91,7 +102,7 @@ class SickLeaderHandoff:
         return {
             one
             for one in (self._active_voters() & reports.keys()) - sick
-            if reports[one].available_bytes >= reports[one].floors.sql_in_place_bytes
+            if reports[one].available_bytes >= reports[one].floors.keys_bytes
         }
 
     def _is_quorum(self, voters: Collection[int]) -> bool:

@@ -11,20 +11,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.errors import OutcomeUnknown, RequestRefused, RequestTimeout
+from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.peers.contract import RETRANSMISSION_S
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 
-LARGE_RESPONSE_CALL: Final = "link.large"
-LARGE_RESPONSE: Final = bytes(3000)  # two full Ethernet frames
+LINK_PROBE_CALL: Final = "link.probe"
 NETWORK_REMEDY: Final = "check the network of {} for packet loss, for a firewall rule, and for a wrong MTU"
 
+_PROBE_BYTES: Final = 3000  # two full Ethernet frames
 _PROBES: Final = 8  # of each link, one after another
 _MIN_LATE_PROBES: Final = 2
 _EVIDENCE_S: Final = 3.0  # for how long late probes count
+_LATE_PEER_S: Final = 10.0  # for how long a late event loop explains late probes
 _REPORT_LIFETIME_S: Final = 15.0  # a link that hangs is closed, and works again until the next large packet
 _BUSY_BYTES: Final = 256 << 10  # a probe may wait behind this much data on a slow link
 # A working inbound connection has a ping every second. An outbound one has a keepalive at least every third.
@@ -38,6 +39,7 @@ class _Link:
     late_pongs: int  # at the last check
     hung_checks: int = 0  # consecutive ones
     failed_s: float = -math.inf  # when probes were last late
+    excused_until_s: float = -math.inf  # the peer has reported that its event loop is late
 
     @property
     def is_hung(self) -> bool:
@@ -53,11 +55,15 @@ class LinkMonitor:
         self._transport = transport
         self._peers = transport.counters.peers
         self._links: dict[int, _Link] = {}  # of the connected voters, as of the last check
-        self._next_probe_s = -math.inf
+        self._next_probe_s = self._late_s = -math.inf
 
     def forget(self) -> None:
         """Discard the evidence, because this process was too late to measure the network."""
-        self._links = {}
+        self._links, self._late_s = {}, self._env.clock.now_s()
+
+    async def serve_probe(self, _payload: bytes) -> bytes:
+        """Return a large response, whose bytes say whether this process has recently been late."""
+        return bytes([self._env.clock.now_s() - self._late_s < _EVIDENCE_S]) * _PROBE_BYTES
 
     def check(self) -> bool:
         """Sample the links, and return whether this member's own network is at fault."""
@@ -67,7 +73,7 @@ class LinkMonitor:
         for member_id in sorted(self._transport.connected_peers() & voters):
             link = self._links[member_id] = known.get(member_id) or _Link(self._peers[member_id].late_pongs)
             is_suspect |= self._sample(member_id, link)
-            impaired += link.is_hung or now_s - link.failed_s < _EVIDENCE_S
+            impaired += link.is_hung or link.excused_until_s < now_s < link.failed_s + _EVIDENCE_S
         if is_suspect and known and now_s >= self._next_probe_s:
             self._next_probe_s = math.inf
             self._env.tasks.spawn(self._probe_all(self._links))
@@ -98,14 +104,21 @@ class LinkMonitor:
         # A long election timeout shows that delays are expected.
         timeout_s = RETRANSMISSION_S * max(1.0, self._driver.election_timeout_s)
         timeout_s += 2 * min(peer.last_round_trips_s, default=0.0)
-        with suppress(RequestRefused, OutcomeUnknown):  # the connection has ended, or release 0.5.0 refuses the call
+        async with asyncio.TaskGroup() as calls:
             for _ in range(_PROBES):
                 if peer.bytes_sent + peer.bytes_received - peer.bytes_at_prompt_pong > _BUSY_BYTES:
                     return
-                try:
-                    await self._transport.call(member_id, LARGE_RESPONSE_CALL, b"", timeout_s)
-                except RequestTimeout:
-                    late += 1
+                _, overdue = await asyncio.wait([calls.create_task(self._call(member_id, link))], timeout=timeout_s)
+                late += len(overdue)
                 if late == _MIN_LATE_PROBES:
                     link.failed_s = self._env.clock.now_s()
                     return
+
+    async def _call(self, member_id: int, link: _Link) -> None:
+        # Only the duration counts. Release 0.5.0 refuses the call, which tests the link with small packets.
+        with suppress(RequestRefused, OutcomeUnknown):
+            response = await self._transport.call(
+                member_id, LINK_PROBE_CALL, b"", max(1.0, self._driver.election_timeout_s)
+            )
+            if any(response[:1]):
+                link.excused_until_s = self._env.clock.now_s() + _LATE_PEER_S

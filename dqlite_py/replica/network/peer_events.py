@@ -14,7 +14,6 @@ from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import CallRouter
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.network.links import LARGE_RESPONSE, LARGE_RESPONSE_CALL
 from dqlite_py.replica.network.reachability import UnreachablePeers
 
 MAX_TRACKED_REJECTIONS = 64
@@ -122,8 +121,6 @@ class PeerEventHandler:
         """Serve a call from another member, which the transport has authenticated."""
         if method == log_extent.LOG_EXTENT_CALL:
             return log_extent.encode(self._raft)
-        if method == LARGE_RESPONSE_CALL:
-            return LARGE_RESPONSE
         return self._router.serve(from_id, method, payload)
 
     def on_unreachable(self, member_id: int) -> None:
