@@ -197,7 +197,8 @@ class ReplicaComponents:
             return self.snapshot_sender.snapshot_for(to)
 
         log = ReplicaLogReader(self.storage, snapshot)
-        self.raft = RawNode(raft_config(env, log))
+        self._log_preallocator = LogPreallocator(env, self.storage)
+        self.raft = RawNode(raft_config(env, log, self._log_preallocator))
         self.raft.needs_snapshot = self.databases.discarded_for is not None
         self.driver = RaftDriver(env, self.raft, self.storage)
         self.read_barrier = ReadBarrier(
@@ -287,7 +288,6 @@ class ReplicaComponents:
         self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
         self.unreachable_peers.unpublished_urls = self.peer_url_publisher.unpublished_urls
         self.address_lookup = PeerAddressDiscovery(env, self.transport, self.router)
-        self._log_preallocator = LogPreallocator(env, self.storage)
         self._applied_by_second = deque([0], maxlen=self.env.limits.entry_cache_age_s)
         self._second = -1  # of the last tick, on the monotonic clock
         self._diagnosis = diagnosis = SelfDiagnosis(env, self.driver, self.transport, self.measure_space)

@@ -423,7 +423,8 @@ class Replica:
         are returned; see ``wait_applied_and_durable``. Raises Compacted if the log has been trimmed beyond
         ``index``.
         """
-        end = min(self._applied.index, self._components.raft.stable_commit)
+        raft = self._components.raft
+        end = 0 if raft.has_unstable_snapshot else min(self._applied.index, raft.stable_commit)
         return self._components.storage.entries(index + 1, end + 1, max_bytes) if index < end else ()
 
     def retain_log_after(self, index: int) -> None:

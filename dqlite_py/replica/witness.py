@@ -310,11 +310,12 @@ class Witness:
 
     def _connect(self, network: Network) -> None:
         env, settings = self._env, self._settings
-        self.raft = raft = RawNode(raft_config(env, ReplicaLogReader(self.storage, _no_snapshot), is_witness=True))
+        self._log_preallocator = LogPreallocator(env, self.storage)
+        log = ReplicaLogReader(self.storage, _no_snapshot)
+        self.raft = raft = RawNode(raft_config(env, log, self._log_preallocator, is_witness=True))
         self.driver = RaftDriver(env, raft, self.storage)
         interval_s = env.limits.tick_interval_s
         self._ticker = RaftTicker(self.driver, env.clock, interval_s, env.tasks, self._on_tick)
-        self._log_preallocator = LogPreallocator(env, self.storage)
         self._unreachable_peers = UnreachablePeers(env)
         self._peer_events = PeerEventHandler(env, self.driver, self._unreachable_peers, settings.extra_peer_urls)
         identity = PeerIdentity(self.cluster_id, self.member_id, settings.product_version, settings.peer_urls)

@@ -8,10 +8,14 @@ import random
 import pytest
 
 from dqlite_py.errors import NoSpace
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.network.reachability import ADVICE_HANDSHAKE_FAILS, ADVICE_SILENT
-from tests.kit.simulation.scenarios import diagnoses, leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.simulation.scenarios import diagnoses, leader_of, others_than, outcome_of, put, put_many, run_scenario
+from tests.replica import repair_scenes
 from tests.simulation import availability
+from tests.simulation.full_disks import ReservingCluster
 from tests.simulation.lasting_faults import Sickness
 
 MIB = 1 << 20
@@ -97,5 +101,87 @@ def test_leadership_stays_if_all_members_are_sick(tmp_path):
         await asyncio.sleep(60.0)
         assert leader_of(cluster).replica.term == term
         assert diagnoses(leader_of(cluster)) == {(one.number, Cause.NO_INODES) for one in cluster.members}
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("sync_s", [0.0, 0.3])
+def test_a_stalled_leader_hands_over_to_followers_that_are_short_of_space_or_slow(tmp_path, sync_s):
+    async def scene(scenario):
+        world, leader = scenario.world, leader_of(scenario.world)
+        for follower in others_than(world, leader):
+            follower.disk.fill(47 * MIB)
+            follower.process.sync_s = sync_s
+        episode = await scenario.measure([Sickness(world, leader, "stalled-disk")], 15.0)
+        assert episode.pause_s < availability.BOUND_S
+
+    availability.run(1, tmp_path, scene, shape="3")
+
+
+def test_one_slow_sync_or_busy_followers_move_no_leadership(tmp_path):
+    async def scene(scenario):
+        leader, now_s = leader_of(scenario.world), asyncio.get_running_loop().time
+        await asyncio.sleep(3.0)
+        leader.process.stalled_until_s = now_s() + 0.9
+        await leader.replica.databases.create("app")
+        for _ in range(60):
+            for follower in others_than(scenario.world, leader):
+                follower.machine_clock.cpu_s = now_s
+                follower.process.suspend_until(now_s() + 0.55)
+            await asyncio.sleep(0.56)
+        assert leader_of(scenario.world) is leader
+        assert not [one for one in leader.warnings if "unhealthy" in one or "leadership" in one]
+
+    availability.run(1, tmp_path, scene, shape="3")
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(one, marks=pytest.mark.long) for one in range(1, 12))])
+def test_a_follower_that_the_keys_have_filled_returns_after_their_deletion(tmp_path, seed):
+    async def scene(cluster):
+        leader = leader_of(cluster)
+        small = others_than(cluster, leader)[0]
+        for member in cluster.members:
+            member.disk.capacity = random.Random(seed).randrange(4 * MIB, 6 * MIB) if member is small else 0
+        await asyncio.sleep(3.0)
+        await put_many(leader, "k", 300, 30_000)
+        await asyncio.sleep(3.0)
+        assert small.replica.why_cannot_serve()
+        deleted = await leader.kv.delete_range(rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
+        await leader.kv.compact(rpc.CompactionRequest(revision=deleted.header.revision, physical=True))
+        await KeyspaceMaintenance(leader.replica, leader.machine, cluster_version="3.6.0").defragment()
+        await cluster.wait_for(lambda: small.replica.applied_index == leader.replica.applied_index, "its return", 120)
+
+    run_scenario(tmp_path, scene, seed=seed, kind=ReservingCluster)
+
+
+def test_a_member_is_not_ready_while_its_keyspace_awaits_a_repair(tmp_path):
+    async def scene(cluster):
+        damaged = others_than(cluster, leader_of(cluster))[0]
+        await cluster.settle()
+        await put_many(damaged, "k", 100)
+        await cluster.settle()
+        await damaged.replica.checkpoint()
+        await damaged.crash()
+        repair_scenes.damage(damaged)
+        damaged.disk.capacity = 1024 * MIB
+        damaged.disk.fill(MIB)
+        await damaged.start()
+        await asyncio.sleep(10.0)
+        assert "repair" in damaged.replica.why_cannot_serve()
+        damaged.disk.unfill()
+        await cluster.wait_for(lambda: not damaged.replica.why_cannot_serve(), "the repair")
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_transfer_avoids_a_sick_successor(tmp_path):
+    async def scene(cluster):
+        await cluster.settle()
+        leader = leader_of(cluster)
+        sick, healthy = others_than(cluster, leader)
+        sick.disk.free = 8 * MIB
+        await asyncio.sleep(8.0)
+        await leader.replica.transfer_leadership(0)
+        assert leader.replica.leader_id == healthy.number
 
     run_scenario(tmp_path, scene)

@@ -151,3 +151,25 @@ def test_a_forwarded_write_does_not_wait_for_a_replaced_leader(tmp_path, seed):
             assert all(isinstance(one, ConnectionLost) for one in await asyncio.gather(*writes))
 
     run_scenario(tmp_path, scene, seed=seed)
+
+
+def test_the_archiver_gets_no_entries_while_a_snapshot_waits_behind_a_stalled_write(tmp_path):
+    async def scene(cluster):
+        await cluster.settle()
+        leader = leader_of(cluster)
+        follower = others_than(cluster, leader)[0]
+        await asyncio.sleep(1.0)
+        stored, as_before = follower.log.last_index(), slow_down(follower, "log", STALL_S)
+        await put_many(follower, "a", 5)
+        as_before()
+        isolate(cluster, follower)
+        await asyncio.sleep(7.0)
+        await put_many(leader, "k", 200)
+        cluster.network.heal()
+        await cluster.wait_for(lambda: follower.parts.raft.has_unstable_snapshot, "a snapshot")
+        assert follower.log.last_index() < follower.replica.applied_index
+        assert not follower.replica.applied_entries_after(stored, 1 << 20)
+        await follower.replica.checkpoint()
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)

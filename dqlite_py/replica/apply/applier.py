@@ -100,6 +100,10 @@ class EntryApplier:
         if applied.index == before:
             return False
         self._record_duration(self._clock.now_s() - began_s, before + 1, applied.index - before)
+        if self._raft.stable_commit < applied.index:
+            # The core may deliver these entries only when the local log has them. Until then, this is
+            # the only place that notices the growth of the virtual WALs.
+            self._checkpointer.request_if_due()
         return True
 
     def _commit_own_batch(self, hosted: HostedDatabase, term: int, index: int) -> bool:

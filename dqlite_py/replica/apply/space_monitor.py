@@ -28,6 +28,7 @@ from dqlite_py.replica.write.space_ledger import SpaceLedger
 SPACE_POLL_INTERVAL_S: Final = 1.0
 _AMPLE_BYTES: Final = 1 << 30  # while every member has this much above its floors, the interval is doubled
 MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
+_MAX_FULL_S: Final = 60.0  # a member whose log has been full for longer is offered a snapshot
 
 
 @dataclass(eq=False, repr=False)
@@ -50,6 +51,7 @@ class SpaceMonitor:
         # Each with the time of its measurement.
         self._reports: dict[int, tuple[float, SpaceReport]] = {}
         self._polling: set[int] = set()
+        self._full_since_s: dict[int, float] = {}  # on the leader, of the members that report a full disk
         self._leads = False
         self._interval_s = SPACE_POLL_INTERVAL_S
         self._measured_s = self._alarms_heard_s = -math.inf
@@ -175,7 +177,26 @@ class SpaceMonitor:
         all_present = all(each.id in applied or each.stays_learner for each in catalog.members)
         margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
         is_short = report.available_bytes < floor_bytes + margin_bytes
+        if self._give_up_on_full_logs():
+            is_short = all_present = True
         self._checkpointer.update_space_pressure(is_short, min(applied.values()), is_member_absent=not all_present)
+
+    def _give_up_on_full_logs(self) -> bool:
+        """Stop streaming to members that have long been full. Return whether the log must be trimmed past one.
+
+        The cluster's own data may have filled that disk. The member could then never reach the
+        deletions in the log, but a snapshot fits once the databases have shrunk.
+        """
+        full = self._env.catch_up.members_with(Cause.DISK_FULL) if self._leads else ()
+        if not (full or self._full_since_s):
+            return False
+        raft, now_s, must_trim = self._raft, self._env.clock.now_s(), False
+        self._full_since_s = {one: self._full_since_s.get(one, now_s) for one in full if one in raft.progress}
+        for member_id, since_s in self._full_since_s.items():
+            if now_s - since_s > _MAX_FULL_S and raft.progress[member_id].match < raft.commit:
+                raft.report_unreachable(member_id)
+                must_trim |= raft.progress[member_id].match + 1 >= raft.log.first_index()
+        return must_trim
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
         """Record a member's free-space report, and update the ledger that admits writes.
@@ -201,7 +222,8 @@ class SpaceMonitor:
             delays.resolve(own_id, Cause.DISK_FULL)
             return
         needed = format_mib(report.floors.sql_bytes - min(0, report.available_bytes))
-        remedy = f"free {needed} on the disk of {delays.name_of(own_id)}, and check its quota (see docs/disk-space.md)"
+        name = delays.name_of(own_id)
+        remedy = f"free {needed} on the disk of {name}, and check its quota and its inodes (see docs/disk-space.md)"
         delays.report(own_id, Cause.DISK_FULL, "its disk has no space for further changes", remedy)
 
     def _log_low_space(self, report: SpaceReport) -> None:

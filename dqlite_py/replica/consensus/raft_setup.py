@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState, RawNodeConfig, Snapshot
+from dqlite_py.replica.consensus.log_preallocator import LogPreallocator
 from dqlite_py.replica.core.entries import is_whole_transaction
 from dqlite_py.replica.core.env import ReplicaEnv
 
 
-def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = False) -> RawNodeConfig:
+def raft_config(
+    env: ReplicaEnv, log: ReplicaLogReader, preallocator: LogPreallocator, *, is_witness: bool = False
+) -> RawNodeConfig:
     """Return the Raft configuration of a server or a witness."""
     limits = env.limits
     return RawNodeConfig(
@@ -35,14 +39,18 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         drop_rejected_conf_changes=True,  # an empty entry would abort a multi-part transaction
         step_down_on_removal=True,
         commit_in_vote_responses=True,
-        may_apply_unstable=None if is_witness else _changes_only_memory,
+        may_apply_unstable=None if is_witness else partial(_may_apply_unstable, preallocator),
         is_witness=is_witness,
     )
 
 
-def _changes_only_memory(entry: Entry) -> bool:
-    """Return whether applying an entry neither reads the log nor changes a file that a restart would find."""
-    return entry.kind is EntryKind.NORMAL and (not entry.data or is_whole_transaction(entry.data))
+def _may_apply_unstable(preallocator: LogPreallocator, entry: Entry) -> bool:
+    """Return whether applying an entry neither reads the log nor changes a file that a restart would find.
+
+    A log that lacks space needs checkpoints to free some, and those would wait for the entry.
+    """
+    changes_only_memory = entry.kind is EntryKind.NORMAL and (not entry.data or is_whole_transaction(entry.data))
+    return changes_only_memory and not preallocator.lacks_space
 
 
 class ReplicaLogReader:

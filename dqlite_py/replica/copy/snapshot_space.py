@@ -107,6 +107,8 @@ class SnapshotSpace:
         self.expect(header)
         pages = sum(file.size_bytes // file.page_size for file in header.files)
         needed_bytes, room = header.size_bytes + pages * _CHECKSUM_BYTES_PER_PAGE, await self._measure()
+        if unwritten := self._raft.log.unstable:  # the installation waits for them, and they may need a new segment
+            needed_bytes += self._log_limits.first_segment_bytes + sum(len(entry.data) for entry in unwritten)
         fits = needed_bytes <= room.free_bytes
         is_voter = self._env.member_id in header.conf_state.voters
         must_discard = bool(room.own_bytes) and (not fits or (is_voter and room.blocks_writes(needed_bytes)))
@@ -125,7 +127,7 @@ class SnapshotSpace:
         """Report how much to free, and raise CopyRefused.
 
         The amount exceeds what the snapshot lacks. A new member's log is still allocating its files,
-        and a voter that ends up below its floor stops the writes of the whole cluster.
+        and a voter that ends up below its floor stops the SQL writes of the whole cluster.
         """
         lacking_bytes = needed_bytes - usable_bytes
         log_bytes = 2 * self._log_limits.segment_bytes + self._log_limits.reserve_bytes

@@ -96,7 +96,7 @@ class SelfDiagnosis:
         space = self._measure_space()
         if space.available_bytes < space.floors.keys_bytes and self._driver.raft.is_promotable():
             self._report(Cause.NO_SPACE, "its disk is full")
-        elif space.available_bytes >= space.floors.sql_bytes:
+        elif self.reasons and space.available_bytes >= space.floors.sql_bytes:
             self._resolve(Cause.NO_SPACE)
         try:
             has_free_inodes = self._env.disk.has_free_inodes(self._env.directory)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +20,7 @@ from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _MIN_PAUSE_S: Final = 3.0  # between two attempts; shorter than the request timeout
 _MAX_PAUSE_S: Final = 600.0
+_TRANSFER_S: Final = 0.5  # writes wait during a transfer
 _HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a transfer aborts
 _STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
@@ -51,12 +53,14 @@ class SickLeaderHandoff:
 
     def transfer_if_sick(self) -> None:
         """Start a leadership transfer if one is due. Call this every tick."""
-        raft, waited_s = self._raft, self._env.clock.now_s() - self._tried_s
+        raft = self._raft
         if self._led_term and self._led_term == raft.term and not raft.leader_id:
             # A leader that receives nothing may still have sent heartbeats, so the others' timeouts have just begun.
             self._membership.nominate_successor(self._healthy_voters() & self._servers())
         self._led_term = raft.term if raft.leader_id == raft.id else 0
-        if not self._led_term or raft.lead_transferee or waited_s < _MIN_PAUSE_S:
+        if not self._led_term or raft.lead_transferee:
+            return
+        if (waited_s := self._env.clock.now_s() - self._tried_s) < _MIN_PAUSE_S:
             return
         if self._is_blocked_by_full_disk(waited_s):
             self._begin("its disk is full", self._healthy_voters() & self._servers() or self._active_voters())
@@ -64,7 +68,7 @@ class SickLeaderHandoff:
             self._begin("its disk is too slow", self._voters_with_better_disks())
         elif self._diagnosis.reasons and waited_s >= self._pause_s:
             reasons = [reason for cause, reason in self._diagnosis.reasons.items() if cause in _UNFIT_TO_LEAD]
-            if reasons and self._is_quorum(healthy := self._healthy_voters()):
+            if reasons and (healthy := self._healthy_voters() & self._servers()) and self._others_have_quorum():
                 self._pause_s = min(_MAX_PAUSE_S, 2 * (self._pause_s if waited_s < 2 * _MAX_PAUSE_S else _MIN_PAUSE_S))
                 self._begin(reasons[0], healthy)
 
@@ -105,8 +109,9 @@ class SickLeaderHandoff:
             if reports[one].available_bytes >= reports[one].floors.keys_bytes
         }
 
-    def _is_quorum(self, voters: Collection[int]) -> bool:
-        return 2 * len(voters) > len(self._raft.configuration.voters.ids)
+    def _others_have_quorum(self) -> bool:
+        working = self._active_voters() - self._env.catch_up.members_with(Cause.DISK_FULL, Cause.STARVED, Cause.NETWORK)
+        return 2 * len(working) > len(self._raft.configuration.voters.ids)
 
     def _begin(self, reason: str, voters: set[int]) -> None:
         if successors := voters & self._servers():
@@ -116,10 +121,12 @@ class SickLeaderHandoff:
 
     async def _transfer_leadership(self, successors: set[int]) -> None:
         """Transfer leadership. If a bad network or a lack of CPU time prevents that, leave it to an election."""
-        term = self._raft.term
-        await self._membership.offer_leadership(successors)
-        is_unreliable = Cause.NETWORK in self._diagnosis.reasons or Cause.STARVED in self._diagnosis.reasons
-        if is_unreliable and self._raft.term == term and self._is_quorum(self._healthy_voters()):
+        term, reasons = self._raft.term, self._diagnosis.reasons
+        must_go = (Cause.NETWORK in reasons or Cause.STARVED in reasons) and self._others_have_quorum()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TRANSFER_S if must_go else None):
+                await self._membership.offer_leadership(successors)
+        if must_go and self._raft.term == term:
             self._raft.step_down()
             self._driver.schedule_outputs()
         self._tried_s = self._env.clock.now_s()

@@ -61,6 +61,9 @@ class Readiness:
             return "it has no leader"
         if self._transport.response_delay_s(raft.leader_id) > self._driver.election_timeout_s:
             return "its leader does not respond"
+        primary = self._databases.primary
+        if primary is None or primary.damage.page_numbers:
+            return "its keyspace is being opened or repaired"
         if self._driver.is_log_full:
             return "its disk is full"
         if self.is_held_up_by_disk:

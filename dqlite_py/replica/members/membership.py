@@ -44,6 +44,7 @@ from dqlite_py.replica.consensus.member_changes import (
 )
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.catch_up import SICKNESSES, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.limits import DEFAULT_LEADER_PRIORITY
 from dqlite_py.replica.write.leadership import Leadership
@@ -255,7 +256,7 @@ class MembershipChanger:
         candidates = [each for each in others if is_available(each) and each in self._raft.progress]
         if not candidates:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
-        self._raft.transfer_leader(max(candidates, key=self._successor_rank))
+        self._raft.transfer_leader(self._best_successor(candidates))
         self._driver.schedule_outputs()
 
     def _check_healthy(self) -> None:
@@ -318,7 +319,7 @@ class MembershipChanger:
         """Transfer leadership to ``target_id``, and wait until that member leads.
 
         If ``target_id`` is 0, an up-to-date voter is chosen, preferring connected ones, then those
-        not in ``avoid``, and then a high priority. See section 3.10 of the Raft dissertation.
+        not in ``avoid``, then healthy ones, and then a high priority. See section 3.10 of the Raft dissertation.
 
         Raises NotLeader unless this member leads, BadLeaderTransferee if the target is not a voting
         server, or RequestTimeout.
@@ -351,7 +352,12 @@ class MembershipChanger:
             await asyncio.sleep(limits.tick_interval_s / 10)
 
     def _best_successor(self, servers: Collection[int], avoid: Collection[int] = ()) -> int:
-        return max(servers, key=lambda one: (self._is_reachable(one), one not in avoid, self._successor_rank(one)))
+        sick = self._env.catch_up.members_with(Cause.DISK_FULL, *SICKNESSES)
+
+        def rank(voter: int) -> tuple[bool, bool, bool, tuple[int, int]]:
+            return self._is_reachable(voter), voter not in avoid, voter not in sick, self._successor_rank(voter)
+
+        return max(servers, key=rank)
 
     async def offer_leadership(self, servers: set[int]) -> None:
         """As leader, make one attempt to transfer leadership to the best of ``servers``, and wait until it ends."""

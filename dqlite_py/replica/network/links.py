@@ -31,19 +31,17 @@ _BUSY_BYTES: Final = 256 << 10  # a probe may wait behind this much data on a sl
 # A working inbound connection has a ping every second. An outbound one has a keepalive at least every third.
 _MAX_INBOUND_GAP_S: Final = 1.3
 _MAX_OUTBOUND_GAP_S: Final = 3.5
+_MAX_SILENCE_S: Final = 1 + RETRANSMISSION_S  # the next pong is late by then
 _MIN_IMPAIRED_LINKS: Final = 2  # a single link does not show which end is at fault
 
 
 @dataclass(slots=True)
 class _Link:
     late_pongs: int  # at the last check
-    hung_checks: int = 0  # consecutive ones
+    has_gap: bool = False  # only one of its connections delivered data at the last check
+    is_hung: bool = False  # at the check before too; after a pause, one connection resumes before the other
     failed_s: float = -math.inf  # when probes were last late
     excused_until_s: float = -math.inf  # the peer has reported that its event loop is late
-
-    @property
-    def is_hung(self) -> bool:
-        return self.hung_checks > 1  # after a pause, one connection resumes before the other
 
 
 class LinkMonitor:
@@ -72,20 +70,21 @@ class LinkMonitor:
         is_suspect, impaired = False, 0
         for member_id in sorted(self._transport.connected_peers() & voters):
             link = self._links[member_id] = known.get(member_id) or _Link(self._peers[member_id].late_pongs)
-            is_suspect |= self._sample(member_id, link)
+            is_suspect |= self._sample(member_id, link, now_s)
             impaired += link.is_hung or link.excused_until_s < now_s < link.failed_s + _EVIDENCE_S
         if is_suspect and known and now_s >= self._next_probe_s:
             self._next_probe_s = math.inf
             self._env.tasks.spawn(self._probe_all(self._links))
         return impaired >= _MIN_IMPAIRED_LINKS and len(self._links) - impaired < len(voters) // 2
 
-    def _sample(self, member_id: int, link: _Link) -> bool:
+    def _sample(self, member_id: int, link: _Link, now_s: float) -> bool:
         """Update a link from the transport's counters, and return whether it is suspect."""
         peer = self._peers[member_id]
         has_gap = not -_MAX_OUTBOUND_GAP_S < peer.outbound_input_s - peer.inbound_input_s < _MAX_INBOUND_GAP_S
-        link.hung_checks = link.hung_checks + 1 if has_gap and member_id in self._transport.inbound_members() else 0
+        has_gap = has_gap and member_id in self._transport.inbound_members()
+        link.is_hung, link.has_gap = has_gap and link.has_gap, has_gap
         was_late, link.late_pongs = peer.late_pongs > link.late_pongs, peer.late_pongs
-        return was_late or link.hung_checks > 0 or self._transport.response_delay_s(member_id) > RETRANSMISSION_S
+        return was_late or has_gap or now_s - peer.outbound_input_s > _MAX_SILENCE_S
 
     async def _probe_all(self, links: dict[int, _Link]) -> None:
         """Probe the links. On a leader whose other links work, report the members whose link hangs."""
