@@ -112,7 +112,7 @@ class H2Protocol(asyncio.Protocol):
         self._is_close_counted = False
         self._skips_linger = False  # the peer has closed, or its slot is needed now
         self._reading = True
-        self._windows = CallWindows()
+        self._windows = CallWindows(config.grpc.backlog)
         self._has_fast_path_calls = False  # the client has called a method with a fast path
         self._unread, self._unread_at = b"", 0  # unprocessed input, and the offset in it
         self._stalled_since_s: float | None = None

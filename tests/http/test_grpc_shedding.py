@@ -258,3 +258,15 @@ def test_refusals_end_soon_after_calls_are_in_time_again(seed):
         yield change(store, store.random.uniform(2, 4), delay_range_s=(0.9 * delay_s, delay_s))
 
     assert play(seed, loads, kind=DistantStore)[1] == {Code.OK: 90}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_cpu_whose_batches_take_seconds_is_not_mistaken_for_a_slow_disk(seed):
+    capacity_per_s, seconds = 35, 50
+
+    def loads(store, *peers):
+        store.call_cpu_s, store.max_batch_calls = 1 / capacity_per_s, store.random.randint(50, 60)
+        return [store.load(peer, capacity_per_s * seconds, seconds, 5.0) for peer in peers]
+
+    assert sum(counts[Code.OK] for counts in play(seed, loads, kind=GroupCommitStore)) > 0.6 * capacity_per_s * seconds

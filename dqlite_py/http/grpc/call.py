@@ -252,6 +252,7 @@ class GrpcCall(ABC):
             stream.timeout_s = head.context.time_to_deadline_s
             if head.window is not None:
                 head.window.open_calls += 1
+                service.backlog.open_calls += 1
                 self._served_before = head.window.served_calls
 
     @property

@@ -134,6 +134,13 @@ class CallObserver(Protocol):
         """Record a finished call with its status, its duration and the client's address."""
 
 
+@dataclass(slots=True)
+class Backlog:
+    """The number of open calls that may be shed, on all connections of a server."""
+
+    open_calls: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class GrpcService:
     """The gRPC methods of a server by path, and the state that all their calls share."""
@@ -142,6 +149,7 @@ class GrpcService:
     observer: CallObserver
     limits: GrpcLimits
     budget: RequestMemoryBudget
+    backlog: Backlog = field(default_factory=Backlog)
 
 
 def as_message_list(sent: Any) -> list[Any]:

@@ -14,7 +14,7 @@ import asyncio
 import math
 from typing import Final
 
-from dqlite_py.http.grpc.service import Code
+from dqlite_py.http.grpc.service import Backlog, Code
 
 MIN_SERVED_CALLS: Final = 16  # fewer successes within a timeout say little about the capacity
 # The limit starts at this share of the calls that succeed within one timeout. Refusals take capacity too.
@@ -23,9 +23,11 @@ _GROWTH_PER_SUCCESS: Final = 1 / 20
 _GROWTH_PER_QUICK_SUCCESS: Final = 1 / 5
 _QUICK_AGE: Final = 0.5  # of the timeout; a new limit should lead to ``_INITIAL_SHARE``
 _TRIAL_TIMEOUTS: Final = 2  # a new limit ends after this many timeouts without a quick success
+_LONG_TRIAL_TIMEOUTS: Final = 8  # a long backlog drains only when the other connections have limits too
 _MAX_BACKOFF_TIMEOUTS: Final = 32
-_MAX_BATCH_CPU_S: Final = 0.5  # a batch that takes longer waits for a disk or for the network
-_FULL_BATCH_CALLS: Final = 512  # more calls than this queue behind each other, however slow the batches are
+_MAX_BATCH_CPU_S: Final = 0.5  # a small batch that takes longer waits for a disk or for the network
+# With those of other members, this many calls fill a batch, and take seconds of a slow CPU's time.
+_LONG_BACKLOG_CALLS: Final = 256
 _IDLE_STEPS: Final = 4
 _MIN_EXPIRED_AGE: Final = 0.75  # of the timeout; a client's reset can arrive before the server's timer fires
 
@@ -40,6 +42,7 @@ class CallWindow:
     """
 
     __slots__ = (
+        "_backlog",
         "_backoff_ends_s",
         "_backoff_timeouts",
         "_idle_timer",
@@ -53,8 +56,9 @@ class CallWindow:
         "served_calls",
     )
 
-    def __init__(self) -> None:
-        self.open_calls = 0  # the caller counts each admitted call
+    def __init__(self, backlog: Backlog) -> None:
+        self._backlog = backlog
+        self.open_calls = 0  # the caller counts each admitted call, here and in the backlog
         self.served_calls = 0
         self.limit = math.inf
         self.limited_s = -math.inf  # when the limit was last lowered
@@ -84,6 +88,7 @@ class CallWindow:
     def on_call_ended(self, code: Code, now_s: float, age_s: float, timeout_s: float, served_before: int) -> None:
         """Record the end of an admitted call. ``served_before`` is the value of ``served_calls`` at its start."""
         self.open_calls -= 1
+        self._backlog.open_calls -= 1
         if code is Code.OK:
             if now_s - self._served_s > timeout_s / 4 and self._is_paused(now_s, timeout_s):
                 self._resumed_s = now_s
@@ -109,10 +114,13 @@ class CallWindow:
         else:
             self.limit = self._trial_ends_s = math.inf
 
+    def _is_backlog_long(self) -> bool:
+        return self._backlog.open_calls >= _LONG_BACKLOG_CALLS
+
     def _is_paused(self, now_s: float, timeout_s: float) -> bool:
         """Return whether the last success is too long ago for a queue that refusals could shorten."""
         pause_s = now_s - self._served_s
-        is_batch_slow = pause_s > max(timeout_s / 4, _MAX_BATCH_CPU_S) and self.open_calls < _FULL_BATCH_CALLS
+        is_batch_slow = pause_s > max(timeout_s / 4, _MAX_BATCH_CPU_S) and not self._is_backlog_long()
         return is_batch_slow or pause_s > timeout_s / 2
 
     def _on_expired(self, now_s: float, started_s: float, timeout_s: float, served_meanwhile: int) -> None:
@@ -123,19 +131,22 @@ class CallWindow:
         if is_due and not has_stalled and (is_queue_long or self.limit < math.inf):
             self.limit = max(served_meanwhile, MIN_SERVED_CALLS) * _INITIAL_SHARE
             self.limited_s = self._refused_s = now_s
-            self._trial_ends_s = min(self._trial_ends_s, now_s + _TRIAL_TIMEOUTS * timeout_s)
+            if self._trial_ends_s == math.inf:
+                timeouts = _LONG_TRIAL_TIMEOUTS if self._is_backlog_long() else _TRIAL_TIMEOUTS
+                self._trial_ends_s = now_s + timeouts * timeout_s
 
 
 class CallWindows:
     """The windows of one connection. Timeouts share a window if they round to the same power of two."""
 
-    __slots__ = ("_by_exponent",)
+    __slots__ = ("_backlog", "_by_exponent")
 
-    def __init__(self) -> None:
+    def __init__(self, backlog: Backlog) -> None:
+        self._backlog = backlog
         self._by_exponent: dict[int, CallWindow] = {}  # gRPC's timeouts have fewer than 70 exponents
 
     def for_timeout(self, timeout_s: float) -> CallWindow:
         """Return the window for calls with this positive timeout."""
         if (exponent := round(math.log2(timeout_s))) not in self._by_exponent:
-            self._by_exponent[exponent] = CallWindow()
+            self._by_exponent[exponent] = CallWindow(self._backlog)
         return self._by_exponent[exponent]
