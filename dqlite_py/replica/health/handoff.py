@@ -20,7 +20,7 @@ from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _MIN_PAUSE_S: Final = 3.0  # between two attempts; shorter than the request timeout
 _MAX_PAUSE_S: Final = 600.0
-_TRANSFER_S: Final = 0.5  # writes wait during a transfer
+_TRANSFER_S: Final = 0.3  # writes wait during a transfer
 _HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a transfer aborts
 _STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota

@@ -22,9 +22,9 @@ LINK_PROBE_CALL: Final = "link.probe"
 NETWORK_REMEDY: Final = "check the network of {} for packet loss, for a firewall rule, and for a wrong MTU"
 
 _PROBE_BYTES: Final = 3000  # two full Ethernet frames
-_PROBES: Final = 8  # of each link, one after another
+_PROBES: Final = 16  # of each link, one after another
 _MIN_LATE_PROBES: Final = 2
-_EVIDENCE_S: Final = 3.0  # for how long late probes count
+_EVIDENCE_S: Final = 4.0  # for how long late probes count
 _LATE_PEER_S: Final = 10.0  # for how long a late event loop explains late probes
 _REPORT_LIFETIME_S: Final = 15.0  # a link that hangs is closed, and works again until the next large packet
 _BUSY_BYTES: Final = 256 << 10  # a probe may wait behind this much data on a slow link
