@@ -46,7 +46,8 @@ class SelfDiagnosis:
         self.serve_link_probe = self._links.serve_probe
         self.reasons: dict[Cause, str] = {}  # the current faults; "it" is this member
         self._seen_s: dict[Cause, float] = {}
-        self._checked_s = self._space_checked_s = self._late_s = -math.inf
+        self._checked_s = self._space_checked_s = -math.inf
+        self._led_term = 0
         self._tick_s, self._cpu_s = math.inf, 0.0
         self._starved_s = 0.0  # the time spent without the CPU, less half of the time with it
 
@@ -54,6 +55,10 @@ class SelfDiagnosis:
         """Update ``reasons``. Raises DiskFailed."""
         now_s = self._env.clock.now_s()
         self._check_cpu(now_s)
+        if (raft := self._driver.raft).leader_id == raft.id and self._led_term != raft.term:
+            self._led_term = raft.term  # it has won an election, so an earlier partition has ended
+            self._links.forget()
+            self._resolve(Cause.NETWORK)
         if now_s - self._checked_s < _CHECK_INTERVAL_S:
             return
         self._checked_s = now_s
@@ -74,8 +79,7 @@ class SelfDiagnosis:
         # A follower's timer waits half an interval for a heartbeat.
         is_late = gap_s > 1.5 * self._env.limits.tick_interval_s + _TIMER_SLACK_S
         if is_late:
-            self._late_s = now_s
-            self._links.forget()
+            self._links.on_late_tick()
         if not is_late or used_s > _STARVED_CPU_SHARE * gap_s:
             self._starved_s = max(0.0, self._starved_s - gap_s / 2)
             return
@@ -85,7 +89,7 @@ class SelfDiagnosis:
 
     def _check_writes(self, now_s: float) -> None:
         """Report slow log writes, unless a late event loop may have caused the delay."""
-        times, punctual_s = self._driver.write_times, now_s - self._late_s
+        times, punctual_s = self._driver.write_times, now_s - self._links.late_s
         pending_s, usual_s = times.pending_s, times.usual_s
         if min(pending_s, punctual_s) >= _STALLED_WRITE_S:
             self._report(Cause.SLOW_DISK, f"its disk is slow or has stalled: a sync has waited for {pending_s:.0f} s")

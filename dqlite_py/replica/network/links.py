@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.peers.contract import RETRANSMISSION_S
+from dqlite_py.peers.contract import RETRANSMISSION_S, PeerCounters
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.catch_up import Cause
@@ -24,6 +24,7 @@ NETWORK_REMEDY: Final = "check the network of {} for packet loss, for a firewall
 _PROBE_BYTES: Final = 3000  # two full Ethernet frames
 _PROBES: Final = 16  # of each link, one after another
 _MIN_LATE_PROBES: Final = 2
+_MAX_LATENCY_STEP_S: Final = 0.2
 _EVIDENCE_S: Final = 4.0  # for how long late probes count
 _LATE_PEER_S: Final = 10.0  # for how long a late event loop explains late probes
 _REPORT_LIFETIME_S: Final = 15.0  # a link that hangs is closed, and works again until the next large packet
@@ -40,6 +41,7 @@ class _Link:
     late_pongs: int  # at the last check
     has_gap: bool = False  # only one of its connections delivered data at the last check
     is_hung: bool = False  # at the check before too; after a pause, one connection resumes before the other
+    fastest_probe_s: float = math.inf  # of the current round
     failed_s: float = -math.inf  # when probes were last late
     excused_until_s: float = -math.inf  # the peer has reported that its event loop is late
 
@@ -53,15 +55,20 @@ class LinkMonitor:
         self._transport = transport
         self._peers = transport.counters.peers
         self._links: dict[int, _Link] = {}  # of the connected voters, as of the last check
-        self._next_probe_s = self._late_s = -math.inf
+        self._next_probe_s = -math.inf
+        self.late_s = -math.inf  # the time of the last late tick
 
     def forget(self) -> None:
-        """Discard the evidence, because this process was too late to measure the network."""
-        self._links, self._late_s = {}, self._env.clock.now_s()
+        """Discard the evidence."""
+        self._links = {}
+
+    def on_late_tick(self) -> None:
+        """Record that this process was too late to measure the network."""
+        self._links, self.late_s = {}, self._env.clock.now_s()
 
     async def serve_probe(self, _payload: bytes) -> bytes:
         """Return a large response, whose bytes say whether this process has recently been late."""
-        return bytes([self._env.clock.now_s() - self._late_s < _EVIDENCE_S]) * _PROBE_BYTES
+        return bytes([self._env.clock.now_s() - self.late_s < _EVIDENCE_S]) * _PROBE_BYTES
 
     def check(self) -> bool:
         """Sample the links, and return whether this member's own network is at fault."""
@@ -100,20 +107,28 @@ class LinkMonitor:
     async def _probe(self, member_id: int, link: _Link) -> None:
         """Request large responses, because acknowledgements may arrive although forwarded writes do not."""
         peer, late = self._peers[member_id], 0
-        # A long election timeout shows that delays are expected.
-        timeout_s = RETRANSMISSION_S * max(1.0, self._driver.election_timeout_s)
-        timeout_s += 2 * min(peer.last_round_trips_s, default=0.0)
+        link.fastest_probe_s = math.inf
         async with asyncio.TaskGroup() as calls:
             for _ in range(_PROBES):
                 if peer.bytes_sent + peer.bytes_received - peer.bytes_at_prompt_pong > _BUSY_BYTES:
                     return
+                timeout_s = self._probe_timeout_s(peer, link)
                 _, overdue = await asyncio.wait([calls.create_task(self._call(member_id, link))], timeout=timeout_s)
                 late += len(overdue)
                 if late == _MIN_LATE_PROBES:
                     link.failed_s = self._env.clock.now_s()
                     return
 
+    def _probe_timeout_s(self, peer: PeerCounters, link: _Link) -> float:
+        """Return when a probe is late. A latency that has risen for all probes is no loss."""
+        round_trips_s = peer.last_round_trips_s or [0.0]
+        current_s = round_trips_s[-1] if link.fastest_probe_s == math.inf else link.fastest_probe_s
+        usual_s = max(2 * min(round_trips_s), min(current_s, _MAX_LATENCY_STEP_S))
+        # A long election timeout shows that delays are expected.
+        return usual_s + RETRANSMISSION_S * max(1.0, self._driver.election_timeout_s)
+
     async def _call(self, member_id: int, link: _Link) -> None:
+        began_s = self._env.clock.now_s()
         # Only the duration counts. Release 0.5.0 refuses the call, which tests the link with small packets.
         with suppress(RequestRefused, OutcomeUnknown):
             response = await self._transport.call(
@@ -121,3 +136,4 @@ class LinkMonitor:
             )
             if any(response[:1]):
                 link.excused_until_s = self._env.clock.now_s() + _LATE_PEER_S
+        link.fastest_probe_s = min(link.fastest_probe_s, self._env.clock.now_s() - began_s)
