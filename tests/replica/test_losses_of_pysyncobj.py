@@ -298,7 +298,7 @@ def test_p8_a_partitioned_leader_returns_no_stale_value(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k", b"v1")
-        old.driver.tick = lambda: None  # type: ignore[method-assign]
+        old.keep_role()
         isolate(cluster, old)
         new = await another_leader(cluster, old)
         await put(new, b"k", b"v2")
@@ -311,7 +311,7 @@ def test_p8_a_partitioned_leader_returns_no_stale_value(tmp_path: Path) -> None:
             if reading.done():
                 break
         assert known_not_to_have_happened(await reading), reading.result()
-        del old.driver.tick
+        old.release_role()
         cluster.network.heal()
         await cluster.settle()
         assert await get(old, b"k") == b"v2"

@@ -31,7 +31,7 @@ async def cut_off(cluster: ServedCluster, role: str) -> tuple[Any, Any]:
     }[role]
     majority = [member for member in cluster.members if member not in minority]
     for member in minority:  # as after a pause of the process: no timeout has fired yet
-        member.driver.tick = lambda: None  # type: ignore[method-assign]
+        member.keep_role()
     cluster.network.partition([m.name for m in minority], [m.name for m in majority])
     await cluster.wait_for(lambda: cluster.leader in majority, "a leader of the majority")
     return minority[0], cluster.leader

@@ -200,11 +200,11 @@ class CatalogChurn:
 
     async def _deposed_leader(self) -> None:
         deposed = leader_of(self._cluster)
-        deposed.driver.tick = lambda: None  # type: ignore[method-assign]
+        deposed.keep_role()
         isolate(self._cluster, deposed)
         await self._cluster.wait_for(lambda: self._cluster.leader is not deposed, "a new leader")
         await asyncio.sleep(PARTITION_S)
-        del deposed.driver.tick
+        deposed.release_role()
         self._cluster.network.heal()
         await deposed.replica.wait_applied(leader_of(self._cluster).commit_index)
 

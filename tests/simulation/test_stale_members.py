@@ -505,7 +505,7 @@ async def wrong_results(cluster: ServedCluster, stale: Any, rows: Sequence[Row])
     await asyncio.sleep(PARTITION_S)
     early = [call.done() for call in calls]
     for member in cluster.members:
-        vars(member.driver).pop("tick", None)
+        member.release_role()
     cluster.network.heal()
     outcomes = await asyncio.gather(*calls)
     return [

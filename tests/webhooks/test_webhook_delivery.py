@@ -390,7 +390,7 @@ def test_a_deposed_leader_sends_nothing_and_its_successor_resumes(tmp_path: Path
         receiver.is_down = True
         await run(deposed, "INSERT INTO t VALUES(2, 0)")
         await asyncio.sleep(0.1)
-        deposed.driver.tick = lambda: None  # as if it were paused: it still considers itself the leader
+        deposed.keep_role()  # as if it were paused: it still considers itself the leader
         isolate(cluster, deposed)
         receiver.is_down = False
         receiver.attempts.clear()
@@ -399,7 +399,7 @@ def test_a_deposed_leader_sends_nothing_and_its_successor_resumes(tmp_path: Path
         assert deposed.replica.is_leader
         assert [message_id for _, message_id in receiver.attempts] == [f"msg_{receiver.sequence}_1"]
         assert receiver.summary() == ["reset", 1, 2]
-        del deposed.driver.tick
+        deposed.release_role()
         cluster.network.heal()
 
     with_webhook(tmp_path, scene, size=3)

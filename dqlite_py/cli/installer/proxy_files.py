@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from dqlite_py.system.handoff import handoff_address
+from dqlite_py.system.tls.trust import verifying_context
 
 REFRESH_INTERVAL_S: Final = 2.0
 MAX_QUEUED_LINES: Final = 100
@@ -98,9 +99,9 @@ class ProxyFiles:
         versions = [(status.st_ino, status.st_mtime_ns) for status in map(os.stat, self._tls_files)]
         if versions != self._tls_versions:
             authority, certificate, key = self._tls_files
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False  # the installer's CA certifies only members as servers
-            context.load_verify_locations(authority)
+            with open(authority, "rb") as file:
+                # The installer's CA certifies only members as servers.
+                context = verifying_context(ca_pem=file.read().decode("ascii", "ignore"), check_hostname=False)
             context.load_cert_chain(certificate, key)
             self.tls, self._tls_versions = context, versions
 

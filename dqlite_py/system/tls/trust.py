@@ -12,8 +12,6 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-from dqlite_py.system.tls import pem
-
 # As in Go, every certificate of a CA file is a trust anchor, even an intermediate one.
 # VERIFY_X509_STRICT is absent, because it refuses CAs such as those of `openssl req -x509` and MySQL.
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -51,6 +49,8 @@ def verifying_context(
 
 
 def _load_file(context: ssl.SSLContext, path: str) -> None:
+    from dqlite_py.system.tls import pem  # its imports would cost the proxy for k3s 1.4 MB
+
     with suppress(ValueError):  # OpenSSL tolerates some kinds of damage, and reports the others below
         blocks = pem.read_certificates(path)
         if all(block.label != "TRUSTED CERTIFICATE" for block in blocks):  # `cadata` cannot carry trust settings

@@ -335,7 +335,7 @@ def test_a_stale_member_gives_no_result_from_its_old_state(tmp_path, role):
         calls = list(map(asyncio.ensure_future, requests))
         await asyncio.sleep(PARTITION_S)
         assert not any(call.done() for call in calls)
-        del stale.driver.tick
+        stale.release_role()
         cluster.network.heal()
         count, snapshot, described, written, deleted = await asyncio.gather(*calls)
         assert (count, snapshot, deleted) == ([(1,)], [[], [(1,)]], "SQLITE_ERROR")

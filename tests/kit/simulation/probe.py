@@ -170,3 +170,12 @@ class Probe:
     def transport(self) -> PeerTransport:
         """The transport to the other members."""
         return self.parts.transport
+
+    def keep_role(self) -> None:
+        """Stop the timers by which the member would campaign or give up leadership, as if it were paused."""
+        self.parts.driver.tick = self.parts._sick_leader_handoff.transfer_if_sick = lambda: None  # type: ignore[method-assign]
+
+    def release_role(self) -> None:
+        """Undo ``keep_role``, if it is in effect."""
+        vars(self.parts.driver).pop("tick", None)
+        vars(self.parts._sick_leader_handoff).pop("transfer_if_sick", None)
