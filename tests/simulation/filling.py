@@ -1,7 +1,7 @@
 """Clients fill small disks of unequal size with SQL and keys, while the leader changes.
 
-No member may stop or meet ENOSPC, an acknowledged write is never lost, a refused one has no effect,
-and writes resume once data has been deleted.
+SQL must leave the reserve free on every member, and keys on a quorum. No member may stop, an
+acknowledged write is never lost, a refused one has no effect, and writes resume once data has been deleted.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from typing import Any, Final
 from dqlite_py.errors import DqliteError, OutcomeUnknown, RequestRefused
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, leader_of, put, run_scenario
 from tests.kit.simulation.sql_cluster import SimTransaction, SqlCluster, SqlReplica, run_query_request, statement
 
@@ -32,6 +33,8 @@ LIMITS: Final = replace(
     scrub_bytes_per_s=0,
 )
 _ROW_BYTES: Final = (100, 10_000, 30_000, 30_000, 80_000, 150_000, 300_000, 1_500_000)
+_BALLAST_BYTES: Final = 64 << 10
+_MAX_KEY_ROUNDS: Final = 6  # enough to fill the largest disk
 FULL: Final = "SQLITE_FULL"
 # A kind of write and its number, for example ("a", 7) or ("key", 8).
 Write = tuple[str, int]
@@ -52,6 +55,18 @@ async def column(member: SimReplica, database: str, sql: str) -> list[Any]:
     return rows
 
 
+class _ReservingMember(SqlReplica):
+    """A member with preallocated space, as on a real server. It needs that to drop a database on a full disk."""
+
+    def settings(self) -> ReplicaSettings:
+        return replace(super().settings(), storage_limits=replace(SMALL_STORAGE, reserve_bytes=_BALLAST_BYTES))
+
+
+class _ReservingCluster(SqlCluster):
+    def make_member(self, number: int) -> SqlReplica:
+        return _ReservingMember(self, number)
+
+
 class Filling:
     """One seeded run. ``seen`` counts outcomes, so that a test can verify that the disks filled."""
 
@@ -62,6 +77,7 @@ class Filling:
         self._numbers = iter(range(1, 1 << 30))
         self._present: set[Write] = set()  # acknowledged, and no deletion has been sent
         self._absent: set[Write] = set()  # refused, or deleted with an acknowledgement
+        self._max_full_members = 0
         self.seen: Counter[str] = Counter()
 
     async def run(self) -> None:
@@ -75,7 +91,11 @@ class Filling:
         background = [asyncio.create_task(work) for work in (self._nemesis(), self._watch_disks())]
         await asyncio.gather(*(self._client(self._write_sql) for _ in range(6)))
         self._assert_keys_unaffected()
-        await asyncio.gather(*map(self._client, [self._write_sql] * 2 + [self._write_key] * 4))
+        self._max_full_members = len(cluster.members) // 2
+        for _ in range(_MAX_KEY_ROUNDS):
+            await asyncio.gather(*map(self._client, [self._write_sql] * 2 + [self._write_key] * 4))
+            if self.seen["NoSpace"]:
+                break
         for task in background:
             task.cancel()
             with suppress(asyncio.CancelledError):
@@ -102,12 +122,15 @@ class Filling:
 
     async def _watch_disks(self) -> None:
         while True:
+            full = {}
             for member in self._cluster.members:
                 assert member.stopped_by is None, member.stopped_by
                 reserve_bytes = FreeSpaceFloors.for_capacity(member.disk.capacity).reserve_bytes
                 free_bytes = member.disk.capacity - member.disk.used_bytes()
-                assert free_bytes > reserve_bytes // 2, f"{member.name} has {free_bytes} bytes"
+                if free_bytes <= reserve_bytes // 2:
+                    full[member.name] = free_bytes
                 self.seen["alarm"] += bool(member.machine.alarms)
+            assert len(full) <= self._max_full_members, f"free bytes: {full}"
             await asyncio.sleep(0.01)
 
     # --- writes ---------------------------------------------------------------------------------
@@ -178,8 +201,11 @@ class Filling:
     async def _check(self) -> None:
         cluster = self._cluster
         await asyncio.sleep(10)
-        for member in cluster.members:
-            assert member.stopped_by is None, member.stopped_by
+        assert [member.stopped_by for member in cluster.members] == [None] * 3
+        # A member whose log is full cannot serve. It is compared with the others after the deletions.
+        serving = [member for member in cluster.members if not member.driver.is_log_full]
+        assert len(serving) >= len(cluster.members) - self._max_full_members
+        for member in serving:
             stored = await self._stored(member)
             assert self._present - stored == set(), "acknowledged writes were lost"
             assert self._absent & stored == set(), "refused writes took effect"
@@ -216,5 +242,5 @@ def fill(folder: Path, seed: int, steps: int) -> Counter[str]:
         await filling.run()
         seen.update(filling.seen)
 
-    run_scenario(folder, scene, seed=seed, limits=LIMITS, kind=SqlCluster)
+    run_scenario(folder, scene, seed=seed, limits=LIMITS, kind=_ReservingCluster)
     return seen
