@@ -218,6 +218,7 @@ class Filling:
                 await asyncio.sleep(4)  # for the checkpoint that frees the log's space
         deleted = await leader.kv.delete_range(rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         await leader.kv.compact(rpc_pb2.CompactionRequest(revision=deleted.header.revision, physical=True))
+        await cluster.wait_for(lambda: not any(m.driver.is_log_full for m in cluster.members), "space in all logs", 120)
         await asyncio.sleep(10)
         assert [member.machine.alarms for member in cluster.members] == [frozenset()] * 3
         await put(self._member(), b"resumed")
