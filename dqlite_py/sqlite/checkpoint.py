@@ -63,13 +63,8 @@ def checkpoint_frames(
     try:
         places = _latest_frames(wal.page_numbers[wal.checkpointed_frames : frames], wal.checkpointed_frames, page_count)
         before_writing({wal.page_numbers[place] for place in places})
-        page_size, unsynced_bytes = wal.page_size, 0
-        for place in places:
-            file.xWrite(wal.read_page(place), (wal.page_numbers[place] - 1) * page_size)
-            unsynced_bytes += page_size
-            if unsynced_bytes > MAX_UNSYNCED_BYTES:
-                unsynced_bytes = 0
-                file.xSync(apsw.SQLITE_SYNC_NORMAL)
+        page_size = wal.page_size
+        _write_pages(wal, places, file)
         # Like SQLite, truncate only if nothing was committed since. It would be safe anyway: later
         # commits that grow the database need no page of the file beyond this size.
         if index.max_frame == frames and file.xFileSize() > page_count * page_size:
@@ -81,6 +76,25 @@ def checkpoint_frames(
     finally:
         index.unlock(FILE_READ_LOCK)
     return True
+
+
+def _write_pages(wal: VirtualWal, places: list[int], file: apsw.VFSFile) -> None:
+    """Write the pages of these frames. If they do not fit, release the space by which the file has grown.
+
+    The checkpoint of a database that has shrunk needs some of that space, and then frees more.
+    """
+    old_size_bytes, page_size, unsynced_bytes = file.xFileSize(), wal.page_size, 0
+    try:
+        for place in places:
+            file.xWrite(wal.read_page(place), (wal.page_numbers[place] - 1) * page_size)
+            unsynced_bytes += page_size
+            if unsynced_bytes > MAX_UNSYNCED_BYTES:
+                unsynced_bytes = 0
+                file.xSync(apsw.SQLITE_SYNC_NORMAL)
+    except apsw.FullError:
+        if file.xFileSize() > old_size_bytes:
+            file.xTruncate(old_size_bytes)
+        raise
 
 
 def opener_retrying_on_disk_full(open_main_file: MainFileOpener | None, release: Callable[[], bool]) -> MainFileOpener:

@@ -195,7 +195,7 @@ class SpaceMonitor:
         for member_id, since_s in self._full_since_s.items():
             if now_s - since_s > _MAX_FULL_S and raft.progress[member_id].match < raft.commit:
                 raft.report_unreachable(member_id)
-                must_trim |= raft.progress[member_id].match + 1 >= raft.log.first_index()
+                must_trim |= raft.progress[member_id].next >= raft.log.first_index()
         return must_trim
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
