@@ -91,6 +91,18 @@ def test_a_frozen_peer_is_not_blamed_on_certificates(tmp_path):
     availability.run(1, tmp_path, scene, shape="3")
 
 
+def test_a_member_logs_each_recurrence_of_its_fault(tmp_path):
+    async def scene(cluster):
+        await cluster.settle()
+        sick = others_than(cluster, leader_of(cluster))[0]
+        for lacks_inodes in (True, False, True):
+            sick.disk.lacks_inodes = lacks_inodes
+            await asyncio.sleep(10.0)
+        assert sum("this member is unhealthy" in one for one in sick.warnings) == 2
+
+    run_scenario(tmp_path, scene)
+
+
 def test_leadership_stays_if_all_members_are_sick(tmp_path):
     async def scene(cluster):
         await cluster.settle()

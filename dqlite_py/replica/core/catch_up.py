@@ -86,6 +86,12 @@ class CatchUpDelays:
         for cause in causes:
             self._delays.pop((self._member_id, member_id, cause), None)
 
+    def resolve_own_fault(self, cause: Cause) -> None:
+        """End a fault of this member's machine and log that. A recurrence is then logged at once."""
+        self.resolve(self._member_id, cause)
+        self._logged.pop((self._member_id, cause), None)
+        self._log_info("a fault of this member has ended", {"cause": cause.value})
+
     def current(self) -> list[CatchUpDelay]:
         """Return the delays of all members, those that block first, and then those that show progress."""
         delays = {delay[:2]: delay for _, delay in self._live()}.values()

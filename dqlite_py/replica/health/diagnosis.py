@@ -116,5 +116,4 @@ class SelfDiagnosis:
 
     def _resolve(self, cause: Cause) -> None:
         if self.reasons.pop(cause, None):
-            self._env.catch_up.resolve(self._env.member_id, cause)
-            self._env.log_info("a fault of this member has ended", {"cause": cause.value})
+            self._env.catch_up.resolve_own_fault(cause)
