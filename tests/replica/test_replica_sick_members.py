@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -78,6 +79,16 @@ def test_only_the_sick_member_is_blamed_and_it_does_not_lead(tmp_path, role, fau
         await world.wait_for(lambda: not any(map(diagnoses, world.members)), "the end of the diagnosis", 30.0)
 
     availability.run(1, tmp_path, scene, shape="3")
+
+
+@pytest.mark.parametrize(("gap_s", "is_tolerated"), [(0.4, True), (2.0, False)])
+def test_a_long_election_timeout_tolerates_longer_waits_for_the_cpu(tmp_path, gap_s, is_tolerated):
+    async def scene(scenario):
+        leader = leader_of(scenario.world)
+        await Sickness(scenario.world, leader, "starved", gap_s).run(20.0)
+        assert (leader_of(scenario.world) is leader) == is_tolerated
+
+    availability.run(1, tmp_path, scene, shape="3", limits=replace(availability.LIMITS, election_ticks=50))
 
 
 def test_a_frozen_peer_is_not_blamed_on_certificates(tmp_path):

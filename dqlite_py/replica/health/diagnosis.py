@@ -20,6 +20,7 @@ _RECOVERY_S: Final = 5.0  # a fault ends when it has not been seen for this long
 _STALLED_WRITE_S: Final = 2.0
 _SLOW_WRITE_S: Final = 0.25
 _TIMER_SLACK_S: Final = 0.04
+_TOLERATED_GAP: Final = 0.19  # of the configured election timeout, or of a second if that is longer
 _STARVED_CPU_SHARE: Final = 0.1  # a late process that gets more is busy, and its successor would be too
 _MAX_COUNTED_GAP_S: Final = 1.0  # a single pause is no starvation
 _STARVED_S: Final = 2.2
@@ -49,6 +50,7 @@ class SelfDiagnosis:
         self._checked_s = self._space_checked_s = -math.inf
         self._led_term = 0
         self._tick_s, self._cpu_s = math.inf, 0.0
+        self._tolerated_gap_s = _TOLERATED_GAP * max(1.0, env.limits.election_timeout_s)
         self._starved_s = 0.0  # the time spent without the CPU, less half of the time with it
 
     def on_tick(self) -> None:
@@ -80,7 +82,7 @@ class SelfDiagnosis:
         is_late = gap_s > 1.5 * self._env.limits.tick_interval_s + _TIMER_SLACK_S
         if is_late:
             self._links.on_late_tick()
-        if not is_late or used_s > _STARVED_CPU_SHARE * gap_s:
+        if not is_late or gap_s <= self._tolerated_gap_s or used_s > _STARVED_CPU_SHARE * gap_s:
             self._starved_s = max(0.0, self._starved_s - gap_s / 2)
             return
         self._starved_s = min(_STARVED_S, self._starved_s + min(gap_s, _MAX_COUNTED_GAP_S))
