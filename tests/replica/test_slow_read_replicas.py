@@ -105,11 +105,15 @@ def test_a_leader_with_a_full_disk_sends_a_replicas_snapshot_and_keeps_leading(t
     async def scene(cluster: SimCluster) -> None:
         leader, replica = leader_of(cluster), await offline_replica(cluster)
         term, free_bytes = leader.replica.term, leader.disk.free
-        leader.disk.free -= leader.replica.space_report().available_bytes - (1 << 20)
+        voters = [one for one in cluster.members if one is not replica]
+        for voter in sorted(voters, key=lambda one: one is leader):  # a follower with space would take over
+            voter.disk.free -= voter.replica.space_report().available_bytes - (1 << 20)
+            await asyncio.sleep(5)
         await replica.start()
         await asyncio.sleep(70)
         assert (leader.replica.term, replica.snapshots_received) == (term, 1)
-        leader.disk.free = free_bytes
+        for voter in voters:
+            voter.disk.free = free_bytes
         await asyncio.sleep(3)
         await assert_identical(cluster)
 
