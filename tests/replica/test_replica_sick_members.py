@@ -114,6 +114,23 @@ def test_a_member_logs_each_recurrence_of_its_fault(tmp_path):
     run_scenario(tmp_path, scene)
 
 
+def test_leadership_stays_if_all_disks_fill_and_empty_at_nearly_the_same_time(tmp_path):
+    async def scene(cluster):
+        await cluster.settle()
+        await asyncio.sleep(5.0)
+        leader = leader_of(cluster)
+        term, ample = leader.replica.term, leader.disk.free
+        leader.disk.free = 8 * MIB
+        await cluster.wait_for(lambda: diagnoses(leader), "a diagnosis")
+        for free in (8 * MIB, ample):
+            for member in cluster.members:
+                member.disk.free = free
+            await asyncio.sleep(20.0)
+        assert leader_of(cluster).replica.term == term
+
+    run_scenario(tmp_path, scene)
+
+
 def test_leadership_stays_if_all_members_are_sick(tmp_path):
     async def scene(cluster):
         await cluster.settle()

@@ -24,8 +24,9 @@ _TRANSFER_S: Final = 0.3  # writes wait during a transfer
 _HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a transfer aborts
 _STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
+_SPACE_TIMEOUTS: Final = 4  # election timeouts; disks often fill together, and the others' reports are older
 # A slow disk is not among them: a leader commits with the others' disks, and so serves its own clients too.
-_UNFIT_TO_LEAD: Final = (Cause.NO_SPACE, Cause.NO_INODES, Cause.STARVED, Cause.NETWORK)
+_UNFIT_TO_LEAD: Final = (Cause.NO_INODES, Cause.STARVED, Cause.NETWORK)
 
 
 @dataclass(eq=False, repr=False)
@@ -49,6 +50,7 @@ class SickLeaderHandoff:
         self._raft = self._driver.raft
         self._tried_s = -math.inf  # when the last attempt ended
         self._pause_s = _MIN_PAUSE_S
+        self._alone_full_s = math.inf  # since when this disk has been full while another server was healthy
         self._led_term = 0  # the term in which this member led at the previous tick, or 0
 
     def transfer_if_sick(self) -> None:
@@ -58,6 +60,10 @@ class SickLeaderHandoff:
             # A leader that receives nothing may still have sent heartbeats, so the others' timeouts have just begun.
             self._membership.nominate_successor(self._healthy_voters() & self._servers())
         self._led_term = raft.term if raft.leader_id == raft.id else 0
+        if self._led_term and Cause.NO_SPACE in self._diagnosis.reasons and self._healthy_voters() & self._servers():
+            self._alone_full_s = min(self._alone_full_s, self._env.clock.now_s())
+        else:
+            self._alone_full_s = math.inf
         if not self._led_term or raft.lead_transferee:
             return
         if (waited_s := self._env.clock.now_s() - self._tried_s) < _MIN_PAUSE_S:
@@ -67,10 +73,16 @@ class SickLeaderHandoff:
         elif self._readiness.is_held_up_by_disk:
             self._begin("its disk is too slow", self._voters_with_better_disks())
         elif self._diagnosis.reasons and waited_s >= self._pause_s:
-            reasons = [reason for cause, reason in self._diagnosis.reasons.items() if cause in _UNFIT_TO_LEAD]
+            reasons = [reason for cause, reason in self._diagnosis.reasons.items() if self._is_unfit(cause)]
             if reasons and (healthy := self._healthy_voters() & self._servers()) and self._others_have_quorum():
                 self._pause_s = min(_MAX_PAUSE_S, 2 * (self._pause_s if waited_s < 2 * _MAX_PAUSE_S else _MIN_PAUSE_S))
                 self._begin(reasons[0], healthy)
+
+    def _is_unfit(self, cause: Cause) -> bool:
+        if cause is not Cause.NO_SPACE:
+            return cause in _UNFIT_TO_LEAD
+        patience_s = _SPACE_TIMEOUTS * max(1.0, self._env.limits.election_timeout_s)
+        return self._env.clock.now_s() - self._alone_full_s >= patience_s
 
     def _is_blocked_by_full_disk(self, waited_s: float) -> bool:
         raft, databases = self._raft, self._databases
