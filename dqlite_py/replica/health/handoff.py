@@ -25,7 +25,7 @@ _HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a tr
 _STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
 _SPACE_TIMEOUTS: Final = 4  # election timeouts; disks often fill together, and the others' reports are older
-# A slow disk is not among them: a leader commits with the others' disks, and so serves its own clients too.
+# These faults end leadership at once. With a slow disk, a leader still commits with the others' disks.
 _UNFIT_TO_LEAD: Final = (Cause.NO_INODES, Cause.STARVED, Cause.NETWORK)
 
 
