@@ -25,7 +25,7 @@ import pytest
 from dqlite_py.cli.installer.proxy_files import Log, ProxyFiles
 from dqlite_py.cli.installer.proxy_probe import Observation, Probe
 from dqlite_py.cli.installer.proxy_relay import Relay
-from dqlite_py.cli.installer.proxy_routing import State
+from dqlite_py.cli.installer.proxy_routing import SILENCE_S, State
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.handoff import REPORT_PATH, handoff_address, handoff_socket
 from harness import REPOSITORY, released
@@ -347,7 +347,9 @@ def test_a_running_proxy_follows_a_member_of_another_release(is_rollback: bool, 
             second.start()
             proxy.wait_until_known(second)
             first.server.kill()
-            assert proxy.serves()
+            with proxy.connect() as connection:
+                time.sleep(SILENCE_S)  # the dead member's last report must not make the proxy drain the connection
+                assert responds(connection)
 
 
 def test_a_member_list_that_cannot_be_saved_is_used_and_saved_later(tmp_path: Path) -> None:

@@ -140,12 +140,14 @@ class Proxy:
         failed = {url for url in used if replacement_for(url, self._members, now_s)}
         if self._local_url in failed:
             self._link.disconnect_clients()
-        can_serve = self._members.get(self._route.url, Health()).can_serve(now_s)
+        target = self._members.get(self._route.url, Health())
         prefers_handoff = self._route.url == self._local_url and self._link.is_open
         for relay in self._relays:
+            # Earlier reports prove nothing: the route's member may have refused this very connection.
+            can_move = target.is_confirmed_since(relay.opened_at_s, now_s)
             if relay.url in failed:
                 relay.disconnect()
-            elif not can_serve or (relay.url == self._route.url and not prefers_handoff):
+            elif not can_move or (relay.url == self._route.url and not prefers_handoff):
                 relay.draining_since_s = None
             elif relay.draining_since_s is None:
                 relay.draining_since_s = now_s

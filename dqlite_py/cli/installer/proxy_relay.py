@@ -40,7 +40,7 @@ class Relay:
         self._closing = threading.Lock()  # a closed descriptor's number may belong to another connection
         self.url = urls[0]
         self.source_port = 0  # by which the member knows the connection
-        self.active_at_s = time.monotonic()
+        self.opened_at_s = self.active_at_s = time.monotonic()
         self.draining_since_s: float | None = None
         self.is_finished = False
 

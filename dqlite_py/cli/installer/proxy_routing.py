@@ -48,6 +48,10 @@ class Health(NamedTuple):
         """Return whether the member has just reported that it is ready."""
         return self.state is State.READY and now_s < self.failing_since_s
 
+    def is_confirmed_since(self, since_s: float, now_s: float) -> bool:
+        """Return whether the member can serve, and has reported that several times since ``since_s``."""
+        return len(self.ready_at_s) == CONFIRMATIONS and self.ready_at_s[0] >= since_s and self.can_serve(now_s)
+
 
 class Route(NamedTuple):
     """The member that gets new connections."""
@@ -60,11 +64,7 @@ class Route(NamedTuple):
 def replacement_for(url: str, members: Mapping[str, Health], now_s: float) -> str | None:
     """Return a member that has kept serving while the one at ``url`` could not. Its connections must then be closed."""
     failing_since_s = members.get(url, Health(since_s=now_s)).failing_since_s
-    for other, health in members.items():
-        is_confirmed = len(health.ready_at_s) == CONFIRMATIONS and health.ready_at_s[0] >= failing_since_s
-        if is_confirmed and health.can_serve(now_s):
-            return other
-    return None
+    return next((other for other, health in members.items() if health.is_confirmed_since(failing_since_s, now_s)), None)
 
 
 def choose_route(route: Route, members: Mapping[str, Health], now_s: float, *, has_relays: bool) -> Route:
