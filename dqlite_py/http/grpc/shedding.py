@@ -20,7 +20,9 @@ MIN_SERVED_CALLS: Final = 16  # fewer successes within a timeout say little abou
 # The limit starts at this share of the calls that succeed within one timeout. Refusals take capacity too.
 _INITIAL_SHARE: Final = 1 / 3
 _GROWTH_PER_SUCCESS: Final = 1 / 20
+# A small limit must end soon after a false alarm. A larger one would overshoot the capacity at this rate.
 _GROWTH_PER_QUICK_SUCCESS: Final = 1 / 5
+_SMALL_LIMIT_CALLS: Final = 32
 _QUICK_AGE: Final = 0.5  # of the timeout; a new limit should lead to ``_INITIAL_SHARE``
 _TRIAL_TIMEOUTS: Final = 2  # a new limit ends after this many timeouts without a quick success
 _LONG_TRIAL_TIMEOUTS: Final = 8  # a long backlog drains only when the other connections have limits too
@@ -95,7 +97,7 @@ class CallWindow:
             self._served_s = now_s
             self.served_calls += 1
             if age_s < _QUICK_AGE * timeout_s:
-                self.limit += _GROWTH_PER_QUICK_SUCCESS
+                self.limit += _GROWTH_PER_QUICK_SUCCESS if self.limit < _SMALL_LIMIT_CALLS else _GROWTH_PER_SUCCESS
                 self._trial_ends_s, self._backoff_ends_s, self._backoff_timeouts = math.inf, -math.inf, 0
             else:
                 self.limit += _GROWTH_PER_SUCCESS
