@@ -17,6 +17,8 @@ from dqlite_py.cli.installer import leaving, operations
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, command_name, parse_install, parse_set
 from dqlite_py.cli.installer.installed import installed_settings, is_installed, join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
+from dqlite_py.cli.installer.steps import warn
+from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
 from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.config import parsing
@@ -46,11 +48,15 @@ class _Service(SuggestingGroup):
 
 
 @click.group(cls=_Service)
-def command() -> None:
+@click.pass_context
+def command(ctx: click.Context) -> None:
     """Install, configure or recover the systemd service on this machine.
 
     Every command takes --instance NAME, which selects a further service beside the default one.
     """
+    if ctx.invoked_subcommand not in ("reset", "restore", "rejoin"):  # these continue it
+        for finding in unfinished_recoveries():
+            warn(finding.text)
 
 
 def _instance(_ctx: click.Context, _option: click.Parameter, name: str | None) -> Layout:

@@ -15,6 +15,7 @@ from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_opti
 from dqlite_py.cli.k3s_findings import local_k3s_findings
 from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
 from dqlite_py.cli.stopped_services import with_local_causes
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
@@ -64,7 +65,13 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     findings = [*(_with_largest_consumer(problem, view) for problem in problems), *local_k3s_findings(view)]
     for problem in findings:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
-    for note in (*_ca_notes(view), *fault_tolerance_notes(view.members if cluster and not problems else ())):
+    explained = {server.reason for server in view.unreachable}
+    recoveries = [one.text for one in unfinished_recoveries() if one.problem not in explained]
+    for note in (
+        *recoveries,
+        *_ca_notes(view),
+        *fault_tolerance_notes(view.members if cluster and not problems else ()),
+    ):
         click.echo(f"dqlite-py: note: {note}", err=True)
     # A health check of one server must not fail, and get it restarted, because another is down.
     failures = [problem for problem in findings if not problem.is_advisory]

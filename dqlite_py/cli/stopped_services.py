@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.layout import Layout, known_services, read_record
+from dqlite_py.cli.recovery.unfinished import unfinished_recovery
 from dqlite_py.errors import DqliteError
 from dqlite_py.status.findings import ClusterView, UnreachableServer
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
@@ -37,8 +38,14 @@ def _explained(server: UnreachableServer) -> UnreachableServer:
             settings = installed_settings(layout)
             if str(server.target) in (urlsplit(url).netloc for url in (settings.local_url, settings.client_url)):
                 directory = settings.data_directory
-                return _disk_fault(server, layout, directory) or _dismissal(server, layout, directory) or server
+                cause = _disk_fault(server, layout, directory) or _recovery(server, layout)
+                return cause or _dismissal(server, layout, directory) or server
     return server
+
+
+def _recovery(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:
+    found = unfinished_recovery(layout)
+    return UnreachableServer(server.target, found.problem, found.remedy) if found else None
 
 
 def _disk_fault(server: UnreachableServer, layout: Layout, directory: Path) -> UnreachableServer | None:

@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from harness.processes import eventually
 from harness.systemd.machine import INSTALL, SystemdMachine, booted
 from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
@@ -166,6 +167,28 @@ def test_a_survivor_is_reset_and_the_others_rejoin(cluster: list[SystemdMachine]
     assert "--cluster-init" not in first.check_output("systemctl cat dqlite-py")
     assert_cluster_recovered(cluster)
     assert [rows(machine) for machine in cluster] == [[1, 2]] * 3
+
+
+@pytest.mark.long
+def test_a_rollback_survives_its_terminals_and_is_reported_until_it_ends(cluster: list[SystemdMachine]) -> None:
+    first, chosen, last = cluster
+    chosen.check_output(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
+    insert(chosen, 2)
+    for machine, command in ((chosen, f"dqlite-py service restore {ROOT_HOME}/old.zip"), (first, REJOIN)):
+        # Killing `script` closes the terminal, as the end of an SSH session does.
+        machine.check_output(f"""cd {ROOT_HOME}
+            env --default-signal script -qfc 'exec {command}' output >/dev/null 2>&1 &
+            timeout 60 sh -c 'until grep -qs "Waiting for" output; do sleep 0.2; done' && kill -KILL $!""")
+        report = f"service {command.split()[2]}` is unfinished"
+        assert refusal(machine, "dqlite-py status").count(report) == 1
+        assert report in machine.run("dqlite-py service upgrade --dry-run").stderr
+    last.check_output(REJOIN)
+    assert_cluster_recovered(cluster)
+    assert [rows(machine) for machine in cluster] == [[1]] * 3
+    for machine in (chosen, first):
+        search = "journalctl -t dqlite-py-recovery | grep 'member of the recovered cluster'"
+        eventually(lambda one=machine, text=search: not one.run(text).returncode, "the journal has the result", 60)
+        assert "unfinished" not in machine.run("dqlite-py status").stderr
 
 
 def interrupt(machine: SystemdMachine, command: str, random: Random, within_s: float) -> None:

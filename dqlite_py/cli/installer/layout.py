@@ -139,6 +139,11 @@ class Layout:
         return self.settings / "environment"
 
     @property
+    def recovery_file(self) -> Path:
+        """The record of an unfinished ``service restore``, ``reset`` or ``rejoin``."""
+        return self.settings / "recovery.json"
+
+    @property
     def record_file(self) -> Path:
         """The file with the choices of the installer that later runs must repeat."""
         return self.settings / _RECORD_FILE

@@ -22,6 +22,7 @@ from dqlite_py.cli.recovery.rejoin import RecoveredCluster
 from dqlite_py.cli.recovery.reset import Reset
 from dqlite_py.cli.recovery.rollback import Rollback, RollbackRequest
 from dqlite_py.cli.recovery.server_command import ServerCommand
+from dqlite_py.cli.recovery.terminal import outlive_terminal
 from dqlite_py.cli.service_unit import SystemdUnit, read_unit
 from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
@@ -69,6 +70,7 @@ def _locked_unit(layout: Layout) -> Iterator[tuple[SystemdUnit, int]]:
     require_root()
     read_unit(layout.unit)  # taking the lock would create the directory of a service that does not exist
     os.umask(0o022)
+    outlive_terminal()
     with exclusive(layout) as lock:
         try:
             yield read_unit(layout.unit), lock

@@ -30,7 +30,7 @@ class Holds:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self.record_file = layout.settings / "recovery.json"
+        self.record_file = layout.recovery_file
 
     def load(self) -> Progress | None:
         """Return the record of an unfinished command. Raises StartRefused if it is damaged."""

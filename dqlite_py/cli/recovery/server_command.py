@@ -24,17 +24,18 @@ class ServerCommand:
     def run(self, flags: Sequence[str], *, reads_any_file: bool = False) -> str:
         """Run a reset with further flags, and return its report.
 
-        If the server refuses, it prints the reason, and this method raises click's Exit with its exit code.
+        If the server refuses, this method prints its reason, and raises click's Exit with its exit code.
         """
         unit = self._unit
         words = [*unit.setpriv_prefix(reads_any_file=reads_any_file), *unit.program, *lasting_flags(unit)]
         words += ["--cluster-reset", *flags]
         try:
             done = subprocess.run(  # noqa: S603
-                words, env=self.environment, stdout=subprocess.PIPE, text=True, pass_fds=[self._lock], check=False
+                words, env=self.environment, capture_output=True, text=True, pass_fds=[self._lock], check=False
             )
         except OSError as error:
             raise StartRefused(reason=f"cannot run {words[0]}: {error.strerror}") from None
+        click.echo(done.stderr, err=True, nl=False)  # the server itself would fail on a closed terminal
         if done.returncode < 0:
             raise click.ClickException(f"the server was killed by signal {-done.returncode}; repeat the command")
         if done.returncode:
