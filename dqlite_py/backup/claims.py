@@ -4,6 +4,8 @@ A member writes a claim file and then lists the destination. It proceeds if it s
 If two members see each other, the one with the higher file name withdraws. The holder changes the
 size of its file regularly, so the claim of a member that died expires without any comparison of
 clocks. A failure of this scheme costs one redundant upload, never a backup.
+
+A stopping server keeps such a file too, for which only an automatic restore waits.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 from urllib.parse import quote
 
@@ -26,6 +28,7 @@ CLAIM_POLL_INTERVAL_S: Final = 1.0
 CLAIM_RENEW_INTERVAL_S: Final = 4.0
 CLAIM_EXPIRY_S: Final = 15.0
 _SUFFIX: Final = ".claim"
+_STOP_PREFIX: Final = ".stopping-"
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +38,49 @@ def is_claim_file(name: str) -> bool:
     return name.startswith(".") and name.endswith(_SUFFIX)
 
 
-class UploadClaim:
+class _ClaimFile:
+    """A file whose changing size shows that its writer is running."""
+
+    def __init__(self, location: str, name: str) -> None:
+        self._place = location
+        self._name = name
+        self._size_bytes = 0  # 0: not claimed
+
+    async def run_while_renewing(self, work: Awaitable[T]) -> T:
+        """Run ``work`` and return its result, renewing this member's claim file meanwhile so that
+        it does not expire.
+        """
+        running = asyncio.ensure_future(work)
+        try:
+            while not (await asyncio.wait([running], timeout=CLAIM_RENEW_INTERVAL_S))[0]:
+                await self._try_renew()
+            return running.result()
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+
+    async def release(self) -> None:
+        """Delete this member's claim file, if it wrote one.
+
+        Never raises, because a leftover claim expires.
+        """
+        if self._size_bytes:
+            self._size_bytes = 0
+            await _remove(os.path.join(self._place, self._name))
+
+    async def _try_renew(self) -> None:
+        try:
+            await self._renew()
+        except SnapshotRefused as error:
+            log.warning("cannot renew the upload claim in the backup destination", extra={"reason": error.reason})
+
+    async def _renew(self) -> None:
+        self._size_bytes = self._size_bytes % 1000 + 1
+        path, content = os.path.join(self._place, self._name), b"\n" * self._size_bytes
+        await run_in_backup_thread(lambda _: storage.store_bytes(path, [content]))
+
+
+class UploadClaim(_ClaimFile):
     """One member's exclusive right to upload a snapshot. Methods raise SnapshotRefused."""
 
     def __init__(
@@ -45,13 +90,11 @@ class UploadClaim:
 
         ``now_s`` is a monotonic clock.
         """
-        self._place = destination.location
         self._prefix = f".{cluster_id:x}-"
         # A member of another cluster with the same name would choose the same file name.
         self._suffix = f"+{quote(destination.member_name, safe='')}{_SUFFIX}"
-        self._name = f"{self._prefix}{member_id:x}{self._suffix}"
+        super().__init__(destination.location, f"{self._prefix}{member_id:x}{self._suffix}")
         self._now_s = now_s
-        self._size_bytes = 0  # 0: not claimed
         self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
 
     async def try_acquire(self, inventory: BackupInventory) -> bool:
@@ -68,37 +111,11 @@ class UploadClaim:
         elif self._size_bytes and not rivals:
             return True
         else:
+            await run_in_backup_thread(lambda _: storage.create_destination(self._place))
             await self._renew()
         if rivals:
             await asyncio.sleep(CLAIM_POLL_INTERVAL_S)
         return False
-
-    async def run_while_renewing(self, work: Awaitable[T]) -> T:
-        """Run ``work`` and return its result, renewing this member's claim file meanwhile so that
-        it does not expire.
-        """
-        running = asyncio.ensure_future(work)
-        try:
-            while not (await asyncio.wait([running], timeout=CLAIM_RENEW_INTERVAL_S))[0]:
-                try:
-                    await self._renew()
-                except SnapshotRefused as error:
-                    log.warning(
-                        "cannot renew the upload claim in the backup destination", extra={"reason": error.reason}
-                    )
-            return running.result()
-        finally:
-            running.cancel()
-            await asyncio.wait([running])
-
-    async def release(self) -> None:
-        """Delete this member's claim file, if it wrote one.
-
-        Never raises, because a leftover claim expires.
-        """
-        if self._size_bytes:
-            self._size_bytes = 0
-            await self._remove(self._name)
 
     async def _rivals(self, inventory: BackupInventory) -> list[str]:
         now_s = self._now_s()
@@ -112,21 +129,47 @@ class UploadClaim:
             if now_s - seen_s < CLAIM_EXPIRY_S:
                 rivals.append(name)
             else:  # also that of an earlier timeline, which would delay every snapshot
-                await self._remove(name)
+                await _remove(os.path.join(self._place, name))
         return rivals
 
-    async def _renew(self) -> None:
-        self._size_bytes = self._size_bytes % 1000 + 1
-        path, content = os.path.join(self._place, self._name), b"\n" * self._size_bytes
 
-        def write(_tick: Callable[[], None]) -> None:
-            storage.create_destination(self._place)
-            storage.store_bytes(path, [content])
+class StopMarker(_ClaimFile):
+    """Shows a server's replacement that the server is still saving its last backup."""
 
-        await run_in_backup_thread(write)
+    def __init__(self, location: str, member_id: int) -> None:
+        super().__init__(location, f"{_STOP_PREFIX}{member_id:x}{_SUFFIX}")
 
-    async def _remove(self, name: str) -> None:
-        try:
-            await run_in_backup_thread(lambda _: storage.unlink(os.path.join(self._place, name)))
-        except SnapshotRefused as error:
-            log.warning("cannot remove the upload claim from the backup destination", extra={"reason": error.reason})
+    async def hold_until(self, saved: asyncio.Event) -> None:
+        """Keep the marker in the destination until the event is set. Failures are only logged."""
+        await self._try_renew()
+        await self.run_while_renewing(saved.wait())
+        await self.release()
+
+
+class StopMarkerObserver:
+    """Tells the markers of stopping servers from those of killed ones."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[tuple[str, int], float] = {}  # of the markers in the last listings
+
+    async def live_markers(self, inventories: Iterable[BackupInventory], now_s: float) -> list[str]:
+        """Return the paths of the markers in new listings, including unfinished ones. Expired markers are deleted."""
+        files = [
+            (os.path.join(inventory.location, name), size)
+            for inventory in inventories
+            for name, size in inventory.other_files
+            if name.startswith(_STOP_PREFIX)
+        ]
+        self._first_seen_s = {file: self._first_seen_s.get(file, now_s) for file in files}
+        live = [path for (path, _), seen_s in self._first_seen_s.items() if now_s - seen_s < CLAIM_EXPIRY_S]
+        if not live:
+            for path, _ in files:
+                await _remove(path)
+        return live
+
+
+async def _remove(path: str) -> None:
+    try:
+        await run_in_backup_thread(lambda _: storage.unlink(path))
+    except SnapshotRefused as error:
+        log.warning("cannot remove the upload claim from the backup destination", extra={"reason": error.reason})

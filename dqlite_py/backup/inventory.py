@@ -116,6 +116,11 @@ class Timeline:
         return max(((o.parent_cluster_id, o.branch_index) for o in origins), default=(0, 0))
 
     @property
+    def auto_restore_index(self) -> int:
+        """The end of the parent's backups when ``--auto-restore`` created this cluster, or 0; see ``Catalog``."""
+        return max((snapshot.origin.auto_restore_index for snapshot in self.snapshots), default=0)
+
+    @property
     def last_index(self) -> int:
         """The highest log index in any backup file of this cluster, whether or not it is
         recoverable.
@@ -348,14 +353,15 @@ class BackupLister:
         self._identities = identities
         self._cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
 
-    def list(self) -> BackupInventory:
+    def list(self, tick: snapshot_file.Tick = snapshot_file.ignore_progress) -> BackupInventory:
         """List the backups that are now in the directory or bucket.
 
-        Blocks. Raises SnapshotRefused if the listing fails.
+        Blocks, and calls ``tick`` for each file. Raises SnapshotRefused if the listing fails.
         """
         cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
         unreadable, other_files = [], []
         for file in storage.list_files(self._location):
+            tick()
             item = self._cache.get(file) or segments.parse_name(*file) or self._snapshot(*file)
             if item is None:
                 other_files.append(file)

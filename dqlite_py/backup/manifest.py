@@ -44,6 +44,7 @@ class SnapshotOrigin:
     # committed. A leader of a later term may have replaced them.
     unconfirmed_entries: int = 0
     history_mark: int = 0  # identifies the log that led to ``index`` (see ``history``); 0 if unknown
+    auto_restore_index: int = 0  # see ``Catalog``
 
     @property
     def first_replay_index(self) -> int:
@@ -191,6 +192,7 @@ def _origin_to_fields(origin: SnapshotOrigin) -> dict[str, Any]:
         "stopped_member": origin.stopped_member,
         "unconfirmed_entries": origin.unconfirmed_entries,
         "history_mark": origin.history_mark,
+        "auto_restore_index": origin.auto_restore_index,
     }
 
 
@@ -210,6 +212,7 @@ def _origin_from_fields(fields: Mapping[str, Any]) -> SnapshotOrigin:
         str(fields.get("stopped_member", "")),
         int(fields.get("unconfirmed_entries", 0)),
         int(fields.get("history_mark", 0)),
+        int(fields.get("auto_restore_index", 0)),
     )
     datetime.fromtimestamp(origin.unix_time_s, UTC)  # raises for a time that cannot be displayed
     return origin

@@ -198,6 +198,7 @@ def _prepare(
         has_reliable_time=is_alone or not is_in_every_quorum,
         parent_cluster_id=catalog.parent_cluster_id,
         branch_index=catalog.branch_index,
+        auto_restore_index=catalog.auto_restore_index,
         stopped_member=identity.name or f"{identity.member_id:x}",
         unconfirmed_entries=0 if is_alone else last - commit,
     )

@@ -150,6 +150,7 @@ class StagedDatabases:
     saved_cluster_id: int = 0  # 0: the snapshot does not name its cluster
     external_access: ExternalAccess = field(default_factory=ExternalAccess)
     content_note: str = ""  # for a snapshot of a stopped member: which writes it contains
+    auto_restore_index: int = 0  # see ``Catalog``
 
     def report_lines(self, replaced: ExternalAccess | None = None) -> list[str]:
         """Return the paragraphs that tell the operator what installing these databases does, apart from the data.
@@ -176,6 +177,7 @@ def stage_backup(
     from dqlite_py.backup.targets import RecoveryTarget
 
     scratch.remove_abandoned(datadir.path)  # the files of a killed restore must not count as used space
+    disk.rmtree(f"{datadir.path}/{RESTORE_DIRECTORY}")
     target = source.target or RecoveryTarget()
     if rewind.is_destination(source.path):
         rebuilding = rewind.rebuild_databases(source.path, target, source.identities, datadir.path, tick, source.warn)
@@ -330,6 +332,7 @@ def initial_state_with_databases(beginning: InitialState, staged: StagedDatabase
         databases=staged.records,
         parent_cluster_id=staged.saved_cluster_id,
         branch_index=staged.saved_index,
+        auto_restore_index=staged.auto_restore_index,
     )
     manifest = replace(manifest, index=staged.start_index, payload=catalogs.encode(catalog))
     return replace(beginning, manifest=manifest)

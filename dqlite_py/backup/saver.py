@@ -126,6 +126,7 @@ class SnapshotSaver:
                 trigger=trigger,
                 parent_cluster_id=parent_id,
                 branch_index=branch_index,
+                auto_restore_index=self._replica.auto_restore_index,
                 has_reliable_time=now.is_reliable,
                 history_mark=history.mark_in_log(self._replica, copy.index),
             )

@@ -71,9 +71,12 @@ class SnapshotScheduler:
         self._due_s: float | None = None  # the scheduled time whose snapshot is still missing
         self._is_checked = False
         self._failures_in_a_row = 0
-        self._needs_first_base = self._is_only_writer = False
+        self._needs_first_base = self._is_only_writer = self._has_saved_first_base = False
         self.has_responded = asyncio.Event()  # the destination was listed and probed
         self.has_failed = asyncio.Event()
+        self.is_denied = asyncio.Event()  # an attempt failed because the destination is read-only
+        # The first listing with the snapshot that this member has saved as the only writer.
+        self.first_base_listing: BackupInventory | None = None
         self.has_snapshot = asyncio.Event()  # of this timeline, saved by any member
 
     def request_first_base(self, *, is_only_writer: bool) -> None:
@@ -94,7 +97,11 @@ class SnapshotScheduler:
         if timeline.recoverable_index() < index:
             await self._save_with_room(BASE_TRIGGER, inventory, stale=stale)
             if not stale:  # pruning would wait for a quorum
-                await self._prune((await self._list())[0])
+                await self._prune(await self.list_backups())
+
+    async def list_backups(self) -> BackupInventory:
+        """Return a new listing of the destination. Raises SnapshotRefused."""
+        return (await self._list())[0]
 
     async def run(self) -> None:
         """Run until cancelled. Failures are reported and retried, except for Fatal errors."""
@@ -110,8 +117,10 @@ class SnapshotScheduler:
                 raise
             except DqliteError as error:
                 self._report(error.reason if isinstance(error, SnapshotRefused) else str(error))
-                if isinstance(error, SnapshotRefused):  # even a claim file may not fit
-                    await self._reclaimer.make_room_after(error, 0)
+                if isinstance(error, SnapshotRefused):
+                    if storage.is_denied(error):
+                        self.is_denied.set()
+                    await self._reclaimer.make_room_after(error, 0)  # even a claim file may not fit
                 delay_s = min(MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** min(self._failures_in_a_row - 1, 10))
                 await self._wait(self._clock.now_s() + delay_s)
             else:
@@ -211,6 +220,8 @@ class SnapshotScheduler:
         timeline = inventory.timeline(self._replica.cluster_id)
         self._destination.record_newest_snapshot_stats(timeline, self._now_s())
         if timeline.snapshots:
+            if self._is_only_writer and self._has_saved_first_base:
+                self.first_base_listing = inventory
             self._needs_first_base = self._is_only_writer = False
             self.has_snapshot.set()
         return inventory, timeline
@@ -250,6 +261,7 @@ class SnapshotScheduler:
                 raise SnapshotRefused(reason="this member cannot reach a quorum")
             if self._is_only_writer:
                 await self._save_with_room(trigger, inventory)
+                self._has_saved_first_base = True
                 if not (await self._list())[1].snapshots:
                     raise SnapshotRefused(reason="the destination does not list the snapshot that was just saved")
                 return True

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
+from dqlite_py.backup import overlap
 from dqlite_py.backup.archiver import LogArchiver
+from dqlite_py.backup.claims import CLAIM_EXPIRY_S, StopMarker
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
@@ -53,6 +56,7 @@ class BackupService:
         Raises SnapshotRefused if the public keys for encryption are invalid.
         """
         self._replica, self._saver = replica, saver
+        self._data_dir = member.data_dir
         self._auto_restores, self._is_founding = auto_restores, is_founding
         self.may_serve = asyncio.Event()  # no client may write before this is set
         self._has_recipients = asyncio.Event()
@@ -97,6 +101,13 @@ class BackupService:
             self._maintaining.append(tasks.create_task(primary.run()))
             if not self.may_serve.is_set():
                 await self._wait_for_first_base(primary)
+                if primary.first_base_listing is not None:
+                    await overlap.withdraw_if_outdated(
+                        primary.first_base_listing,
+                        self._replica.cluster_id,
+                        self._data_dir,
+                        is_founding=self._is_founding,
+                    )
                 self.may_serve.set()
             if self._stopping.is_set():
                 return
@@ -119,25 +130,40 @@ class BackupService:
     async def _wait_for_first_base(self, scheduler: SnapshotScheduler) -> None:
         """Wait until the timeline has a snapshot.
 
-        Only a cluster that ``--auto-restore`` has just created waits for a destination that fails.
+        Only a cluster that ``--auto-restore`` has just created waits for a destination that fails,
+        unless it has restored from a read-only one.
         Any other has lasting storage or an operator, and must be able to start during an outage.
         """
         scheduler.request_first_base(is_only_writer=self._auto_restores and self._is_sole_voter())
-        if self._auto_restores and self._is_founding:
-            await scheduler.has_snapshot.wait()
-            return
         outcomes = scheduler.has_snapshot, scheduler.has_failed
-        if await _wait_for_any(*outcomes, scheduler.has_responded, timeout_s=PROBE_TIMEOUT_S):
+        if self._auto_restores and self._is_founding:
+            is_restored = bool(self._replica.branch_origin[0])
+            await _wait_for_any(scheduler.has_snapshot, *([scheduler.is_denied] if is_restored else []))
+        elif await _wait_for_any(*outcomes, scheduler.has_responded, timeout_s=PROBE_TIMEOUT_S):
             await _wait_for_any(*outcomes)
         if not scheduler.has_snapshot.is_set():
             fields = {"folder": self._places[0], "remedy": "repair the destination; `dqlite-py status` shows its state"}
             log.warning("serving clients although this cluster may have no snapshot yet", extra=fields)
 
-    async def save_everything(self) -> None:
-        """At an orderly stop, make every applied write restorable from each destination, however long that takes.
+    async def save_everything(self, stop_serving: Callable[[], Awaitable[None]]) -> None:
+        """Disconnect the clients, and make every applied write restorable from each destination.
 
-        Raises SnapshotRefused if that fails for any of them.
+        A replacement waits meanwhile. There is no time limit. Raises SnapshotRefused if a destination
+        fails, and Overtaken if a replacement has started without some of the writes.
         """
+        saved = asyncio.Event()
+        markers = [StopMarker(location, self._replica.member_id) for location in self._places]
+        holding = [asyncio.ensure_future(marker.hold_until(saved)) for marker in markers]
+        try:
+            await stop_serving()
+            await self._save_applied_writes()
+            overlap.require_no_rival(await self._schedulers[0].list_backups(), self._replica.cluster_id)
+        finally:
+            saved.set()
+            for task in (await asyncio.wait(holding, timeout=CLAIM_EXPIRY_S))[1]:
+                task.cancel()
+
+    async def _save_applied_writes(self) -> None:
         if not await _wait_for_any(self._has_recipients, timeout_s=PROBE_TIMEOUT_S):
             raise SnapshotRefused(reason="the server had not finished loading its data")
         # After a crash, only a barrier reveals that the end of the log is committed.

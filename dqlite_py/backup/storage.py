@@ -50,6 +50,10 @@ class FileMissing(SnapshotRefused):
     """The destination is reachable, but the file does not exist."""
 
 
+class Overtaken(SnapshotRefused):
+    """Another server has written backups that conflict with this server's. ``reason`` includes the remedy."""
+
+
 class _BeingWritten(SnapshotRefused):
     """The backup file cannot be written now, because another writer holds its lock."""
 
@@ -66,6 +70,13 @@ def is_io_failure(error: SnapshotRefused) -> bool:
 def is_disk_full(error: SnapshotRefused) -> bool:
     """Return whether ``error`` was caused by a lack of space in a directory's file system."""
     return isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.ENOSPC
+
+
+def is_denied(error: SnapshotRefused) -> bool:
+    """Return whether ``error`` was caused by a read-only file system or by missing permissions."""
+    if isinstance(cause := error.__cause__, SnapshotRefused):
+        return is_denied(cause)
+    return isinstance(cause, OSError) and cause.errno in (errno.EACCES, errno.EPERM, errno.EROFS)
 
 
 @contextmanager

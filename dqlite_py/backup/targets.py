@@ -67,13 +67,13 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
     if target.timeline is not None:
         if target.timeline not in inventory.timelines:
             raise SnapshotRefused(
-                reason=f"{location} has no timeline {target.timeline:x}. It has {_format_timelines(timelines)}"
+                reason=f"{location} has no timeline {target.timeline:x}. It has {format_timelines(timelines)}"
             )
         return inventory.timelines[target.timeline]
     if len(timelines) == 1:
         return timelines[0]
     if target.unix_s is None:
-        candidates = timelines[-1:] if _supersedes(timelines[-1], timelines[:-1]) else timelines
+        candidates = timelines[-1:] if supersedes(timelines[-1], timelines[:-1]) else timelines
         if target.revision is not None and len(candidates) == 1:
             rivals = [one for one in timelines[:-1] if _may_differ_at(one, timelines, target.revision)]
             candidates = rivals + candidates
@@ -83,13 +83,13 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
             raise unrecoverable_time_error(location, timelines, target.unix_s, "no backup covers that time")
     if len(candidates) > 1:
         raise SnapshotRefused(
-            reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. "
+            reason=f"{location} has backups of several clusters: {format_timelines(candidates)}. "
             "Choose one with --timeline (for a server: --restore-timeline)"
         )
     return candidates[0]
 
 
-def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
+def supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
     """Return whether the cluster ``newest`` is the successor of all the clusters ``others``.
 
     A successor was created by a reset or restore, after the other clusters had ended. A cluster
@@ -122,7 +122,8 @@ def _was_running(timeline: Timeline, unix_s: float) -> bool:
     return timeline.backup_time_span().contains(unix_s) or _snapshot_of(timeline, unix_s) is not None
 
 
-def _format_timelines(timelines: Iterable[Timeline]) -> str:
+def format_timelines(timelines: Iterable[Timeline]) -> str:
+    """Return the id and the period of each timeline, for a message."""
     return ", ".join(
         f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.backup_time_span()))})"
         for timeline in timelines

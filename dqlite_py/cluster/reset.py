@@ -260,7 +260,9 @@ def _store_lineage(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
         return
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         last = storage.last_index()
-    catalog = replace(catalog, cluster_id=cluster_id, parent_cluster_id=catalog.cluster_id, branch_index=last)
+    catalog = replace(
+        catalog, cluster_id=cluster_id, parent_cluster_id=catalog.cluster_id, branch_index=last, auto_restore_index=0
+    )
     manifests.store(disk, datadir.path, replace(manifest, payload=catalogs.encode(catalog)))
 
 

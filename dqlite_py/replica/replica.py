@@ -165,6 +165,11 @@ class Replica:
         catalog = self._components.catalog_history.latest.catalog
         return catalog.parent_cluster_id, catalog.branch_index
 
+    @property
+    def auto_restore_index(self) -> int:
+        """The end of the parent's backups when ``--auto-restore`` created this cluster, or 0; see ``Catalog``."""
+        return self._components.catalog_history.latest.catalog.auto_restore_index
+
     def cluster_time(self) -> ClusterTimeReading:
         """Return the time on which a majority of the voters' clocks agree."""
         return self._components.cluster_time.read()

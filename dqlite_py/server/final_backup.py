@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.storage import Overtaken, SnapshotRefused
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class FinalBackup:
         try:
             yield
         except SnapshotRefused as error:
-            self.failure = _incomplete(error.reason)
+            self.failure = error if isinstance(error, Overtaken) else _incomplete(error.reason)
         else:
             self.failure = None
         finally:

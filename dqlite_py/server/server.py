@@ -314,15 +314,18 @@ class Server:
     @property
     def _may_lose_data_directory(self) -> bool:
         """Whether the next start may be a restore. A container uses ``--restore`` once to choose a timeline."""
-        join, archives = self.config.join, bool(self.config.snapshots.archive_interval_s)
-        return join.auto_restore or (bool(join.restore) and self.membership.is_founding and archives)
+        join, backups = self.config.join, self.config.snapshots
+        if not (join.restore and self.membership.is_founding):
+            return join.auto_restore
+        from dqlite_py.server.restore_source import restores_own_backups
+
+        return bool(backups.archive_interval_s or (backups.schedule and restores_own_backups(self.config)))
 
     async def _shut_down(self, *, is_removed: bool) -> None:
         """Disconnect the clients, and bring the backups up to date."""
         if self.host.final_backup.is_required and not is_removed:
             with self.host.final_backup.saving():
-                await self._stop_serving()
-                await self.services.save_final_backup()
+                await self.services.save_final_backup(self._stop_serving)
         else:
             flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
             await self._stop_serving(is_removed=is_removed)

@@ -6,7 +6,7 @@ tasks. To add a service, write another such method and call it from the construc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -313,10 +313,10 @@ class ServerServices:
         if self._backup is not None:
             await self._backup.may_serve.wait()
 
-    async def save_final_backup(self) -> None:
-        """Like ``flush_backups``, but without a time limit. Raises SnapshotRefused if a backup lacks a write."""
-        if self._backup is not None:
-            await self._backup.save_everything()
+    async def save_final_backup(self, stop_serving: Callable[[], Awaitable[None]]) -> None:
+        """Call ``stop_serving``, and complete the backups. Raises SnapshotRefused if a restore would lack a write."""
+        assert self._backup is not None, "only a server with backups needs a final one"
+        await self._backup.save_everything(stop_serving)
 
     async def flush_backups(self, timeout_s: float) -> None:
         """Write the latest committed changes to the backup archive, if there is one.

@@ -277,13 +277,12 @@ async def _stage_requested_backup(
 
 async def _stage_newest_backup(config: ServerConfig, datadir: DataDir, disk: Disk) -> StagedDatabases | None:
     """Unpack the backup that ``--auto-restore`` finds. Returns None if the destination is empty."""
-    from dqlite_py.server.restore_source import find_newest_backup
+    from dqlite_py.server.auto_restore import AutoRestore
 
-    backup = await run_in_backup_thread(lambda _: find_newest_backup(config))
-    if backup is None:
+    staged = await AutoRestore(config).stage_newest(partial(_stage_backup, config, datadir, disk))
+    if staged is None:
         log.info("no backup to restore: the destination is empty", extra={"path": config.snapshots.directory})
-        return None
-    return await _stage_backup(config, datadir, disk, backup)
+    return staged
 
 
 async def _stage_backup(config: ServerConfig, datadir: DataDir, disk: Disk, backup: RestoreSource) -> StagedDatabases:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 
+from dqlite_py.backup.newest import TimelineCopy
+from dqlite_py.config import load
+from dqlite_py.server.auto_restore import AutoRestore
 from harness.processes import ServerProcess
 from harness.products import Options
 
@@ -12,6 +16,10 @@ SETTINGS = {"auto-restore": "true", "snapshot-schedule": "@daily"}
 
 def options(location: object, *more: str) -> Options:
     return Options(extra=("--auto-restore", f"--snapshot-dir={location}", "--snapshot-changes=1s", *more))
+
+
+def find_newest(flags: dict[str, str]) -> list[TimelineCopy]:
+    return asyncio.run(AutoRestore(load(SETTINGS | flags, {}, {})).find_newest())
 
 
 def stop_and_lose_data(*servers: ServerProcess) -> None:

@@ -11,12 +11,11 @@ from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.server.restore_source import find_newest_backup
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite
-from tests.backup.ephemeral_servers import SETTINGS, options, stop_and_lose_data
+from tests.backup.ephemeral_servers import SETTINGS, find_newest, options, stop_and_lose_data
 from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
 from tests.kit.requirements import MOUNTS, Requirement, requires
 
@@ -63,7 +62,7 @@ def test_a_misspelled_variable_is_refused() -> None:
 )
 def test_a_destination_with_only_the_leftovers_of_a_killed_first_start_is_empty(name: str, tmp_path: Path) -> None:
     (tmp_path / name).touch()
-    assert find_newest_backup(load({**SETTINGS, "snapshot-dir": str(tmp_path)}, {}, {})) is None
+    assert find_newest({"snapshot-dir": str(tmp_path)}) == []
 
 
 @pytest.mark.parametrize("setting", ["snapshot-dir", "snapshot-mirror"])
@@ -75,7 +74,7 @@ def test_a_missing_or_foreign_directory_is_not_empty(setting: str, has_other_fil
         wrong.mkdir()
         (wrong / "notes.txt").touch()
     with pytest.raises(SnapshotRefused, match=str(wrong)):
-        find_newest_backup(load({**SETTINGS, "snapshot-dir": str(empty), setting: str(wrong)}, {}, {}))
+        find_newest({"snapshot-dir": str(empty), setting: str(wrong)})
 
 
 @pytest.mark.process

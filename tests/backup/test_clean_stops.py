@@ -17,16 +17,13 @@ import dqlite_py
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.manifest import SnapshotOrigin
 from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.config import load
-from dqlite_py.server.restore_source import find_newest_backup
 from dqlite_py.version import RELEASE
 from harness import released
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
-from tests.backup.ephemeral_servers import SETTINGS, options, stop_and_lose_data
+from tests.backup.ephemeral_servers import find_newest, options, stop_and_lose_data
 from tests.backup.fake_member import NOON_S, write_empty_snapshot
 from tests.cluster.bootstrapping import WITHIN_S, BootstrappingDqlite, bring_up, refusal_of
 from tests.kit.requirements import MOUNTS, Requirement, requires
@@ -290,6 +287,4 @@ def test_the_last_of_a_chain_of_restores_is_chosen_although_the_clocks_went_back
             "", number, 10 * number, 1, unix_s, parent_cluster_id=number - 1, branch_index=10 * (number - 1)
         )
         write_empty_snapshot(backups / f"base-n1-{unix_s:.0f}.zip", origin)
-    source = find_newest_backup(load({**SETTINGS, "snapshot-dir": str(backups)}, {}, {}))
-    assert source is not None
-    assert source.target == RecoveryTarget(timeline=3)
+    assert find_newest({"snapshot-dir": str(backups)}) == [(str(backups), 3, 30)]

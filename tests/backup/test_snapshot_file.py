@@ -291,7 +291,7 @@ def test_databases_are_compressed_at_the_fastest_level(saved: Path, tmp_path: Pa
 def test_a_manifest_without_lineage_fields_has_the_defaults(saved: Path) -> None:
     with SnapshotFileReader(str(saved)) as opened:
         fields = json.loads(opened.manifest.to_json())
-    for name in ("stale", "trigger", "parent_id", "branch_index"):
+    for name in ("stale", "trigger", "parent_id", "branch_index", "auto_restore_index"):
         del fields[name]
     assert SnapshotManifest.from_json(json.dumps(fields)).origin == ORIGIN
     assert snapshot_file.read_summary(str(saved)) == snapshot_file.SnapshotSummary(ORIGIN, 5, ("etcd", "app"), False)

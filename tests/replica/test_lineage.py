@@ -33,6 +33,7 @@ sys.stdout.buffer.write(catalog.encode(catalog.decode(sys.stdin.buffer.read()).w
 @pytest.mark.parametrize("value", [0, 1, (1 << 32) - 1, 1 << 32, 1 << 63, (1 << 64) - 1])
 def test_every_value_of_the_new_fields_is_stored(value: int) -> None:
     catalog = replace(BRANCHED, parent_cluster_id=value, branch_index=value, stamp_state=StampState(value))
+    catalog = replace(catalog, auto_restore_index=value)
     assert catalogs.decode(catalogs.encode(catalog)) == catalog
 
 

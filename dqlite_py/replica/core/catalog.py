@@ -30,7 +30,7 @@ _LEAVING = 4
 # of removed members. Newer fields are therefore stored in that list as negative numbers, which
 # match no member id. Each number holds half of a 64-bit field and a tag, so their order does not
 # matter.
-_LINEAGE_OF, _PARENT_ID, _BRANCH_INDEX, _LAST_STAMP, _STAMP_COVERS = range(1, 6)
+_LINEAGE_OF, _PARENT_ID, _BRANCH_INDEX, _LAST_STAMP, _STAMP_COVERS, _AUTO_RESTORE_INDEX = range(1, 7)
 _HALF_BITS = 32
 
 
@@ -74,6 +74,8 @@ class Catalog:
         branch_index: the last log index of the parent cluster that this cluster's initial data reflects.
         stamp_state: the last commit timestamp; None until entries carry timestamps. It is up to date only in a
             catalog that is stored in a manifest or a snapshot.
+        auto_restore_index: the last log index of the parent that ``--auto-restore`` found in the backups. It exceeds
+            ``branch_index`` if files were damaged. It is 0 if an operator chose the branch point, and before 0.6.0.
     """
 
     cluster_id: int = 0
@@ -83,6 +85,7 @@ class Catalog:
     parent_cluster_id: int = 0
     branch_index: int = 0
     stamp_state: StampState | None = None
+    auto_restore_index: int = 0
 
     def member(self, member_id: int) -> Member | None:
         """Return the member with this id, or None."""
@@ -210,6 +213,7 @@ def decode(data: bytes, path: str = "catalogue") -> Catalog:
         fields[_PARENT_ID] if has_lineage else 0,
         fields[_BRANCH_INDEX] if has_lineage else 0,
         StampState(fields[_LAST_STAMP], bool(fields[_STAMP_COVERS])) if has_stamps else None,
+        fields.get(_AUTO_RESTORE_INDEX, 0) if has_lineage else 0,
     )
 
 
@@ -218,6 +222,8 @@ def _pack_extensions(catalog: Catalog) -> list[int]:
     if catalog.parent_cluster_id or catalog.branch_index:
         fields[_LINEAGE_OF] = catalog.cluster_id
         fields[_PARENT_ID], fields[_BRANCH_INDEX] = catalog.parent_cluster_id, catalog.branch_index
+    if catalog.auto_restore_index:
+        fields[_AUTO_RESTORE_INDEX] = catalog.auto_restore_index
     if catalog.stamp_state is not None:
         fields[_LAST_STAMP], fields[_STAMP_COVERS] = catalog.stamp_state
     return [

@@ -1,0 +1,110 @@
+"""The newest state in a server's backup destinations, which ``--auto-restore`` restores."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from dqlite_py.backup import claims, snapshot_names, storage
+from dqlite_py.backup.inventory import BackupInventory, Timeline
+from dqlite_py.backup.lineage import Lineage, related_ids
+from dqlite_py.backup.rewind import require_only_damage
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.targets import format_timelines, supersedes
+
+
+class TimelineCopy(NamedTuple):
+    """The backups of one timeline in one destination, and the log index that they reach unless they are damaged."""
+
+    location: str
+    cluster_id: int
+    last_index: int
+
+
+def is_empty(inventory: BackupInventory) -> bool:
+    """Return whether a destination has only what a server leaves that is killed before its first snapshot."""
+    has_backups = inventory.timelines or inventory.unreadable
+    return not has_backups and all(_is_leftover(name) for name, _ in inventory.other_files)
+
+
+def _is_leftover(name: str) -> bool:
+    final_name = storage.final_name(name, set())
+    is_unfinished_base = final_name.startswith(f"{snapshot_names.BASE_PREFIX}-")
+    return is_unfinished_base or storage.is_probe_file(name) or claims.is_claim_file(final_name or name)
+
+
+def find_newest(inventories: Sequence[BackupInventory], warn: Callable[[str], None]) -> list[TimelineCopy]:
+    """Return the copies of the timeline to continue, the furthest first. Returns none if all destinations are empty.
+
+    Raises SnapshotRefused if there are files but no snapshot, or if the choice would give up writes.
+    """
+    if not (used := [one for one in inventories if not is_empty(one)]):
+        return []
+    first = used[0]
+    _require_snapshot(first)
+    holders = _holders(used)
+    timelines = [places[0].timelines[cluster_id] for cluster_id, places in holders.items()]
+    lineage = Lineage(timelines, set(filter(first.is_forked, holders)))
+    if (head := lineage.current()) is None:
+        raise _conflict(lineage.heads, holders)
+    places = holders[head.cluster_id]
+    _report_unusable(first, head, [one for one in timelines if not one.snapshots], warn)
+    for other in (one for one in used if one is not places[0]):
+        failures = [error for _, error in other.unreadable]
+        if other is first:  # a retry may find a newer state there
+            require_only_damage(failures)
+        for failure in failures:
+            warn(failure.reason)
+    return [
+        TimelineCopy(one.location, head.cluster_id, one.timelines[head.cluster_id].recoverable_index())
+        for one in places
+    ]
+
+
+def _require_snapshot(inventory: BackupInventory) -> None:
+    if any(one.snapshots for one in inventory.timelines.values()):
+        return
+    if inventory.unreadable:
+        raise inventory.unreadable[0].error
+    raise SnapshotRefused(
+        reason=f"{inventory.location} is not empty, but has no snapshot. Check the location; to create an empty "
+        "cluster, use an empty one"
+    )
+
+
+def _holders(inventories: Sequence[BackupInventory]) -> dict[int, list[BackupInventory]]:
+    """Return the destinations of each timeline, the furthest first.
+
+    Unrelated clusters may share a mirror. The log indexes of a forked timeline cannot be compared.
+    """
+    first, *mirrors = inventories
+    related = related_ids(first.timelines, (timeline for one in inventories for timeline in one.timelines.values()))
+    holders = {cluster_id: [first] for cluster_id in first.timelines}
+    for mirror in mirrors:
+        for cluster_id in mirror.timelines.keys() & related:
+            if cluster_id not in holders or not (first.is_forked(cluster_id) or mirror.is_forked(cluster_id)):
+                holders.setdefault(cluster_id, []).append(mirror)
+                holders[cluster_id].sort(key=lambda one: -one.timelines[cluster_id].recoverable_index())
+    return holders
+
+
+def _report_unusable(
+    inventory: BackupInventory, head: Timeline, without_snapshot: Sequence[Timeline], warn: Callable[[str], None]
+) -> None:
+    """Warn of archived changes that have no snapshot, as 0.4.0 leaves them. Refuse if an unreadable file may be it."""
+    failures = [error for _, error in inventory.unreadable]
+    if failures and without_snapshot and not supersedes(head, without_snapshot):
+        raise failures[0]
+    if not head.parent_and_branch_index[0]:  # it may be an empty cluster that hides the real one
+        require_only_damage(failures)
+    for one in without_snapshot:
+        warn(f"cannot restore the archived changes of timeline {one.cluster_id:x}, which has no snapshot")
+
+
+def _conflict(heads: Sequence[Timeline], holders: dict[int, list[BackupInventory]]) -> SnapshotRefused:
+    choices = ", ".join(f"{format_timelines([one])} in {holders[one.cluster_id][0].location}" for one in heads)
+    return SnapshotRefused(
+        reason=f"there are backups of several clusters, and each may have writes that the others lack: {choices}. "
+        "To keep one of them, start a single server once with --restore LOCATION --restore-timeline ID instead of "
+        "--auto-restore"
+    )

@@ -1,0 +1,108 @@
+"""``--auto-restore``: waits for a predecessor's last backup, and unpacks the newest state of all destinations."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from dqlite_py.backup import storage
+from dqlite_py.backup.claims import CLAIM_POLL_INTERVAL_S, StopMarkerObserver
+from dqlite_py.backup.inventory import BackupInventory, BackupLister
+from dqlite_py.backup.newest import TimelineCopy, find_newest, is_empty
+from dqlite_py.backup.restore import RestoreSource, StagedDatabases
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.targets import RecoveryTarget
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.config import ServerConfig
+from dqlite_py.server.restore_source import restore_identities
+
+MAX_PREDECESSOR_WAIT_S: Final = 300.0
+MIRROR_TIMEOUT_S: Final = 30.0  # without progress in its listing
+
+Stage = Callable[[RestoreSource], Awaitable[StagedDatabases]]
+log = logging.getLogger(__name__)
+
+
+class AutoRestore:
+    """The restore of one start. Methods raise SnapshotRefused."""
+
+    def __init__(self, config: ServerConfig) -> None:
+        self._identities = restore_identities(config)
+        locations = filter(None, (config.snapshots.directory, config.snapshots.mirror))
+        self._listers = {one: BackupLister(one, self._identities) for one in locations}
+        self._markers = StopMarkerObserver()
+        self._warnings: set[str] = set()
+
+    async def stage_newest(self, stage: Stage) -> StagedDatabases | None:
+        """Unpack the newest state, or return None if there is none. Each call of ``stage`` replaces the last result."""
+        if not (copies := await self.find_newest()):
+            return None
+        staged = await self._stage_furthest(copies, stage)
+        # A predecessor may have stopped meanwhile. One that keeps running would make a loop endless.
+        newer = await self.find_newest()
+        if newer and (newer[0].cluster_id != copies[0].cluster_id or newer[0].last_index > staged.auto_restore_index):
+            log.info("restoring again, because another server has saved a newer backup")
+            return await self._stage_furthest(newer, stage)
+        return staged
+
+    async def find_newest(self) -> list[TimelineCopy]:
+        """Return the copies of the state to restore. Returns none only if all destinations are empty and writable."""
+        try:
+            inventories = await self._list_after_predecessors()
+            return await run_in_backup_thread(lambda _: self._choose(inventories))
+        except SnapshotRefused as error:
+            reason = f"--auto-restore neither restores a backup nor creates an empty cluster: {error.reason}"
+            raise SnapshotRefused(reason=reason) from error
+
+    def _choose(self, inventories: Sequence[BackupInventory]) -> list[TimelineCopy]:
+        for inventory in inventories:
+            if not is_empty(inventory):
+                break
+            storage.probe_destination(inventory.location)  # a missing directory, such as a share's, is listed as empty
+        return find_newest(inventories, self._warn)
+
+    async def _list_after_predecessors(self) -> list[BackupInventory]:
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + MAX_PREDECESSOR_WAIT_S
+        while markers := await self._markers.live_markers(inventories := await self._list(), now_s()):
+            if now_s() > deadline_s:
+                raise SnapshotRefused(
+                    reason=f"another server is still saving its last backup after {MAX_PREDECESSOR_WAIT_S:g} s "
+                    f"({markers[0]}). Start this server again when that one has exited"
+                )
+            self._warn("waiting for a stopping server to save its last backup")
+            await asyncio.sleep(CLAIM_POLL_INTERVAL_S)
+        return inventories
+
+    async def _list(self) -> list[BackupInventory]:
+        """List the destinations. A clean stop completes all of them, so the first suffices if the mirror fails."""
+        inventories: list[BackupInventory] = []
+        for location, lister in list(self._listers.items()):
+            is_optional = not all(map(is_empty, inventories))
+            try:
+                inventories.append(await run_in_backup_thread(lister.list, MIRROR_TIMEOUT_S if is_optional else None))
+            except SnapshotRefused as error:
+                if not is_optional:
+                    raise
+                del self._listers[location]
+                self._warn(f"restoring without the mirror {location}, which may have newer writes: {error.reason}")
+        return inventories
+
+    async def _stage_furthest(self, copies: Sequence[TimelineCopy], stage: Stage) -> StagedDatabases:
+        """Unpack the first copy, or the second if damage ends the first before it."""
+        sources = [
+            RestoreSource(one.location, RecoveryTarget(timeline=one.cluster_id), self._identities) for one in copies
+        ]
+        staged = await stage(sources[0])
+        if len(copies) > 1 and copies[1].last_index > staged.saved_index:
+            second = await stage(sources[1])
+            staged = second if second.saved_index >= staged.saved_index else await stage(sources[0])
+        return replace(staged, auto_restore_index=max(copies[0].last_index, staged.saved_index))
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning(message)

@@ -1,0 +1,236 @@
+"""``--auto-restore`` when a server and its replacement overlap, or when a destination fails."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from random import Random
+
+import pytest
+
+from dqlite_py.backup import claims
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.server import auto_restore
+from harness.bucket import BUCKET, BucketServer, why_no_bucket
+from harness.ports import free_ports
+from harness.processes import Cluster, eventually, run
+from harness.products import Dqlite, Options
+from tests.backup.ephemeral_servers import find_newest, stop_and_lose_data
+from tests.cluster.bootstrapping import WITHIN_S, bring_up, refusal_of
+from tests.kit.requirements import Requirement, requires
+
+pytestmark = pytest.mark.dqlite_only
+SCHEDULE, CHANGES = "--snapshot-schedule=@yearly", "--snapshot-changes=1s"
+READY = b"ready to serve client requests"
+
+
+@pytest.fixture
+def container():
+    """Return a function that creates a stopped server without data."""
+    with ExitStack() as stack:
+
+        def create(location, *flags, restore=("--auto-restore",)):
+            options = Options(extra=(*restore, f"--snapshot-dir={location}", *flags))
+            return stack.enter_context(Cluster(Dqlite(), size=1, options=options)).members[0]
+
+        yield create
+
+
+@pytest.fixture
+def places(tmp_path):
+    for name in ("backups", "mirror"):
+        (tmp_path / name).mkdir()
+    return tmp_path / "backups", tmp_path / "mirror"
+
+
+@contextmanager
+def unreachable(directory):
+    away = directory.rename(directory.with_name("away"))
+    directory.touch()
+    yield
+    directory.unlink()
+    away.rename(directory)
+
+
+def keys_of(server):
+    server.hang_up()
+    return {one.key for one in server.client.prefix(b"k").kvs}
+
+
+def choosing(location, server):
+    return f"--restore={location}", f"--restore-timeline={server.client.status().header.cluster_id:x}"
+
+
+def serves(server):
+    eventually(lambda: READY in server.log() or server.process.poll() is not None, "the start ends", 2 * WITHIN_S)
+    return server.process.poll() is None
+
+
+@pytest.mark.process
+def test_a_replacement_waits_for_the_last_backup(container, tmp_path):
+    old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
+    bring_up(old)
+    for number in range(8):  # they prolong the last backup
+        old.client.put(b"large%d" % number, os.urandom(1 << 20))
+    old.client.put(b"k", b"")
+    old.process.terminate()
+    while not any(tmp_path.glob(".stopping-*")):
+        assert old.process.poll() is None
+    old.pause()
+    new.start(wait=False)
+    new.wait_log(b"waiting for a stopping server", WITHIN_S)
+    old.resume()
+    assert old.wait_exit(WITHIN_S) == 0
+    assert serves(new)
+    assert keys_of(new) == {b"k"}
+    assert not any(tmp_path.glob(".stopping-*"))
+
+
+def test_the_wait_is_bounded_and_the_marker_of_a_killed_server_expires(tmp_path, monkeypatch):
+    (tmp_path / ".stopping-1.claim").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr(auto_restore, "MAX_PREDECESSOR_WAIT_S", 0)
+        with pytest.raises(SnapshotRefused, match="still saving"):
+            find_newest({"snapshot-dir": str(tmp_path)})
+    monkeypatch.setattr(claims, "CLAIM_EXPIRY_S", 0)
+    assert find_newest({"snapshot-dir": str(tmp_path)}) == []
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.process
+def test_an_overlap_fails_the_stop_and_each_start_until_an_operator_chooses(container, tmp_path):
+    old, new, third = (container(tmp_path, SCHEDULE) for _ in range(3))
+    bring_up(old)
+    old.client.put(b"k1", b"")
+    chosen = container(tmp_path, SCHEDULE, restore=choosing(tmp_path, old))
+    bring_up(new)
+    for server in (old, new):
+        server.terminate(WITHIN_S)
+        assert "--restore-timeline" in refusal_of(server)
+    third.start(wait=False)
+    assert "--restore-timeline" in refusal_of(third)
+    bring_up(chosen)
+    chosen.client.put(b"k2", b"")
+    stop_and_lose_data(chosen)
+    bring_up(third)
+    assert keys_of(third) == {b"k1", b"k2"}
+
+
+@pytest.mark.process
+def test_a_replacement_withdraws_if_the_last_backup_precedes_its_first_snapshot(container, tmp_path):
+    old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
+    bring_up(old)
+    old.client.put(b"k", b"")
+    before = set(tmp_path.iterdir())
+    bring_up(new)
+    new.kill()
+    for path in set(tmp_path.iterdir()) - before:  # as if it had been killed before its first snapshot
+        path.unlink()
+    stop_and_lose_data(old)
+    for _ in range(2):
+        new.start(wait=False)
+        assert "may lack writes" in refusal_of(new)
+    shutil.rmtree(new.address.directory)
+    bring_up(new)
+    assert keys_of(new) == {b"k"}
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("fault", ["outage", "damage"])
+def test_the_mirror_is_restored_if_it_reaches_further(container, places, fault):
+    backups, mirror = places
+    server = container(backups, "--snapshot-changes=1h", f"--snapshot-mirror={mirror}")
+    bring_up(server)
+    server.client.put(b"k", b"")
+    stop_and_lose_data(server)
+    for changes in set(backups.iterdir()) - set(backups.glob("*.zip")):
+        changes.unlink() if fault == "outage" else changes.write_bytes(bytes(changes.stat().st_size))
+    bring_up(server)
+    assert keys_of(server) == {b"k"}
+    stop_and_lose_data(server)
+    with unreachable(mirror):
+        bring_up(server)
+        assert keys_of(server) == {b"k"}
+        assert b"restoring without the mirror" in server.log()
+
+
+@pytest.mark.process
+def test_a_server_starts_from_a_read_only_destination_and_reports_that_backups_fail(container, places):
+    server = container(backups := places[0], CHANGES)
+    bring_up(server)
+    server.client.put(b"k", b"")
+    stop_and_lose_data(server)
+    if os.geteuid() == 0:
+        server.launcher = "setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override"
+    backups.chmod(0o500)
+    try:
+        bring_up(server)
+        assert keys_of(server) == {b"k"}
+        status = run([sys.executable, "-m", "dqlite_py", "status", f"--endpoints={server.address.client}"])
+        assert status.returncode == 1
+        assert "Permission denied" in str(status.stdout) + str(status.stderr)
+    finally:
+        backups.chmod(0o700)
+
+
+def replace_servers(create, location, outage, random):
+    """Overlap stops with starts. A start has all keys of the predecessors that exited with 0, or it refuses."""
+    old, safe, clean_stops = create(), set(), 0
+    bring_up(old)
+    for life in range(10):
+        old.client.put(b"k%d" % life, random.randbytes(1 << 20))
+        keys, choice, new = keys_of(old), choosing(location, old), create()
+        if is_early := random.random() < 0.6:
+            new.start(wait=False)
+            time.sleep(random.uniform(0, 2) ** 2 / 2)
+        old.process.kill() if random.random() < 0.15 else old.process.terminate()
+        if not is_early:
+            new.start(wait=False)
+        if random.random() < 0.3:
+            with outage():
+                time.sleep(random.uniform(0, 4))
+        if old.wait_exit(2 * WITHIN_S) == 0:
+            safe, clean_stops = keys, clean_stops + 1
+        for _ in range(3):
+            if serves(new):
+                break
+            print(life, reason := refusal_of(new))
+            new = create(restore=choice) if "--restore-timeline" in reason else create()
+            new.start(wait=False)
+        assert keys_of(new) >= safe
+        old = new
+    assert clean_stops
+
+
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.parametrize("storage", ["directory", "bucket"])
+@pytest.mark.parametrize("plan", [SCHEDULE, CHANGES], ids=["schedule", "changes"])
+@pytest.mark.parametrize("seed", range(2))
+def test_random_overlaps_and_outages_lose_no_write_of_a_clean_stop(container, places, storage, plan, seed):
+    random, (location, mirror), bucket = Random(seed), places, None
+
+    def create(**options):
+        server = container(location, plan, f"--snapshot-mirror={mirror}", **options)
+        server.environment = bucket.environment() if bucket else {}
+        return server
+
+    @contextmanager
+    def paused():
+        bucket.pause()
+        yield
+        bucket.resume()
+
+    def outage():
+        if random.random() < 0.5:
+            return unreachable(mirror)
+        return paused() if bucket else unreachable(location)
+
+    with ExitStack() as stack:
+        if storage == "bucket":
+            requires(Requirement("s3-server", why_no_bucket))
+            bucket, location = stack.enter_context(BucketServer(location / "s3", free_ports())), f"s3://{BUCKET}/edge"
+        replace_servers(create, location, outage, random)
