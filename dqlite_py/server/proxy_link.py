@@ -39,6 +39,8 @@ class ProxyLink:
         self._listener: socket.socket | None = None
         self._link: socket.socket | None = None
         self._report_timer: asyncio.TimerHandle | None = None
+        self._message = b""  # the last report, which is encoded again only when this state changes
+        self._reported_state: object = None
         self._connections: set[socket.socket] = set()  # a second descriptor of each adopted connection
 
     def open(self, data_directory: str) -> None:
@@ -60,11 +62,13 @@ class ProxyLink:
 
     def _report(self, link: socket.socket) -> None:
         """Send a report. It comes from the event loop, so its absence tells the proxy that the loop hangs."""
-        report = report_of(self._replica)
-        interval_s = URGENT_REPORT_INTERVAL_S if report.problem else REPORT_INTERVAL_S
+        state = problem, _ = self._replica.why_cannot_serve(), self._replica.members()
+        if state != self._reported_state:
+            self._reported_state, self._message = state, report_of(self._replica)._replace(problem=problem).encode()
+        interval_s = URGENT_REPORT_INTERVAL_S if problem else REPORT_INTERVAL_S
         self._report_timer = self._loop.call_later(interval_s, self._report, link)
         try:
-            link.send(report.encode(), socket.MSG_NOSIGNAL)
+            link.send(self._message, socket.MSG_NOSIGNAL)
         except OSError:  # the proxy has stopped or hangs, and will connect again
             self._drop_link()
 

@@ -19,6 +19,7 @@ import socket
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import NamedTuple
 
 MAX_MESSAGE_BYTES = 64 << 10
@@ -50,6 +51,7 @@ class Report(NamedTuple):
         return json.dumps(self._asdict()).encode()
 
     @classmethod
+    @lru_cache(maxsize=1)  # a healthy member repeats its report
     def decode(cls, message: bytes) -> Report:
         """Parse a message, and ignore unknown fields. Raises ValueError."""
         try:
