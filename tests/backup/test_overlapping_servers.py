@@ -49,7 +49,7 @@ def places(tmp_path):
 @contextmanager
 def unreachable(directory):
     away = directory.rename(directory.with_name("away"))
-    directory.touch()
+    directory.symlink_to(directory)  # every access fails
     yield
     directory.unlink()
     away.rename(directory)
