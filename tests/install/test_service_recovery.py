@@ -20,6 +20,12 @@ from tests.kit.requirements import require_module, requires
 pytestmark = pytest.mark.process
 
 REJOIN = "dqlite-py service rejoin --server https://10.0.0.2:2379"
+# The test machines run no journald.
+SYSLOG = """import socket
+log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+log.bind("/dev/log")
+while True:
+    print(log.recv(4096))"""
 
 
 def assert_owned_by_service(machine: SystemdMachine) -> None:
@@ -175,6 +181,7 @@ def test_a_rollback_survives_its_terminals_and_is_reported_until_it_ends(cluster
     chosen.check_output(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
     insert(chosen, 2)
     for machine, command in ((chosen, f"dqlite-py service restore {ROOT_HOME}/old.zip"), (first, REJOIN)):
+        machine.serve(f"/opt/dqlite-py/bin/python -uc '{SYSLOG}' >{ROOT_HOME}/syslog")
         # Killing `script` closes the terminal, as the end of an SSH session does.
         machine.check_output(f"""cd {ROOT_HOME}
             env --default-signal script -qfc 'exec {command}' output >/dev/null 2>&1 &
@@ -186,7 +193,7 @@ def test_a_rollback_survives_its_terminals_and_is_reported_until_it_ends(cluster
     assert_cluster_recovered(cluster)
     assert [rows(machine) for machine in cluster] == [[1]] * 3
     for machine in (chosen, first):
-        search = "journalctl -t dqlite-py-recovery | grep 'member of the recovered cluster'"
+        search = f"grep 'dqlite-py-recovery: .*member of the recovered cluster' {ROOT_HOME}/syslog"
         eventually(lambda one=machine, text=search: not one.run(text).returncode, "the journal has the result", 60)
         assert "unfinished" not in machine.run("dqlite-py status").stderr
 
