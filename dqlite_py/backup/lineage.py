@@ -70,15 +70,14 @@ class Lineage:
         return founder.parent_and_branch_index[0] if founder.auto_restore_index else founder.cluster_id
 
 
-def related_ids(cluster_ids: Iterable[int], timelines: Iterable[Timeline]) -> set[int]:
-    """Return ``cluster_ids`` and the ids of all ``timelines`` that share an ancestor with one of them."""
-    neighbours = defaultdict(set)
+def with_automatic_descendants(cluster_ids: Iterable[int], timelines: Iterable[Timeline]) -> set[int]:
+    """Return ``cluster_ids`` and the ids of the ``timelines`` that descend from them by automatic restores alone."""
+    children = defaultdict(set)
     for one in timelines:
-        if parent_id := one.parent_and_branch_index[0]:
-            neighbours[parent_id].add(one.cluster_id)
-            neighbours[one.cluster_id].add(parent_id)
-    related, pending = set(), set(cluster_ids)
+        if one.auto_restore_index:
+            children[one.parent_and_branch_index[0]].add(one.cluster_id)
+    found, pending = set(), set(cluster_ids)
     while pending:
-        related.add(cluster_id := pending.pop())
-        pending |= neighbours[cluster_id] - related
-    return related
+        found.add(cluster_id := pending.pop())
+        pending |= children[cluster_id] - found
+    return found

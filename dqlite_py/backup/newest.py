@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from dqlite_py.backup import claims, snapshot_names, storage
 from dqlite_py.backup.inventory import BackupInventory, Timeline
-from dqlite_py.backup.lineage import Lineage, related_ids
+from dqlite_py.backup.lineage import Lineage, with_automatic_descendants
 from dqlite_py.backup.rewind import require_only_damage
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import format_timelines, supersedes
@@ -55,6 +55,10 @@ def find_newest(inventories: Sequence[BackupInventory], warn: Callable[[str], No
             require_only_damage(failures)
         for failure in failures:
             warn(failure.reason)
+    for mirror in used[1:]:
+        for one in mirror.timelines.values():
+            if one.cluster_id not in holders and one.parent_and_branch_index[0] == head.cluster_id:
+                warn(f"ignoring timeline {one.cluster_id:x}, a manual restore or reset that only {mirror.location} has")
     return [
         TimelineCopy(one.location, head.cluster_id, one.timelines[head.cluster_id].recoverable_index())
         for one in places
@@ -75,13 +79,15 @@ def _require_snapshot(inventory: BackupInventory) -> None:
 def _holders(inventories: Sequence[BackupInventory]) -> dict[int, list[BackupInventory]]:
     """Return the destinations of each timeline, the furthest first.
 
-    Unrelated clusters may share a mirror. The log indexes of a forked timeline cannot be compared.
+    Other clusters may share a mirror, also those that an operator has restored from this one.
+    The log indexes of a forked timeline cannot be compared.
     """
     first, *mirrors = inventories
-    related = related_ids(first.timelines, (timeline for one in inventories for timeline in one.timelines.values()))
+    mirrored = [timeline for one in mirrors for timeline in one.timelines.values()]
+    own_ids = with_automatic_descendants(first.timelines, mirrored)
     holders = {cluster_id: [first] for cluster_id in first.timelines}
     for mirror in mirrors:
-        for cluster_id in mirror.timelines.keys() & related:
+        for cluster_id in mirror.timelines.keys() & own_ids:
             if cluster_id not in holders or not (first.is_forked(cluster_id) or mirror.is_forked(cluster_id)):
                 holders.setdefault(cluster_id, []).append(mirror)
                 holders[cluster_id].sort(key=lambda one: -one.timelines[cluster_id].recoverable_index())

@@ -6,12 +6,13 @@ At least one of them therefore sees the other's files, and fails.
 
 from __future__ import annotations
 
-from dqlite_py.backup import snapshot_file
+import os
+
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.inventory import BackupInventory
 from dqlite_py.backup.lineage import Lineage
 from dqlite_py.backup.storage import Overtaken
 from dqlite_py.backup.targets import format_timelines
-from dqlite_py.backup.threads import run_in_backup_thread
 
 
 def require_no_rival(inventory: BackupInventory, cluster_id: int) -> None:
@@ -24,18 +25,27 @@ def require_no_rival(inventory: BackupInventory, cluster_id: int) -> None:
         )
 
 
-async def withdraw_if_outdated(
-    inventory: BackupInventory, cluster_id: int, data_dir: str, *, is_founding: bool
-) -> None:
-    """Delete a cluster's first snapshot and raise Overtaken, if another server has saved writes that it lacks."""
+def withdraw_if_outdated(inventory: BackupInventory, cluster_id: int, data_dir: str) -> None:
+    """Give up a cluster that has never served, if another server has saved writes that it lacks.
+
+    This deletes its snapshot, prevents its restart, and raises Overtaken. Blocks.
+    """
     lineage, own = Lineage(inventory.timelines.values()), inventory.timeline(cluster_id)
-    began_empty = is_founding and not own.parent_and_branch_index[0]
-    if len(own.snapshots) != 1 or own.segments or not (began_empty or own.auto_restore_index):
-        return
-    if rivals := [one for one in lineage.heads if one is not own] if began_empty else lineage.rivals(cluster_id):
-        await run_in_backup_thread(lambda _: snapshot_file.delete_snapshot(own.snapshots[0].file.path))
+    others = [one for one in lineage.heads if one is not own]
+    if lineage.rivals(cluster_id) if own.parent_and_branch_index[0] else others:
+        storage.store_bytes(_withdrawal_file(cluster_id, data_dir), [])
+        snapshot_file.delete_snapshot(own.snapshots[0].file.path)
+        require_not_withdrawn(cluster_id, data_dir)
+
+
+def require_not_withdrawn(cluster_id: int, data_dir: str) -> None:
+    """Raise Overtaken if ``withdraw_if_outdated`` has given up this cluster."""
+    if os.path.exists(_withdrawal_file(cluster_id, data_dir)):
         raise Overtaken(
-            reason=f"another server has saved timeline {format_timelines(rivals)} in {inventory.location} since this "
-            f"one chose its backup, so this one may lack writes. Stop that server, move {data_dir} away, and start "
-            "this server again"
+            reason="another server saved a backup after --auto-restore had chosen one, so this server may lack writes. "
+            f"It has served no client. Stop the other server, delete {data_dir}, and start this one again"
         )
+
+
+def _withdrawal_file(cluster_id: int, data_dir: str) -> str:
+    return f"{data_dir}/withdrawn-{cluster_id:x}"

@@ -14,12 +14,14 @@ from dqlite_py.backup.claims import CLAIM_EXPIRY_S, StopMarker
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.inventory import BackupInventory
 from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.schedule import SnapshotScheduler
 from dqlite_py.backup.space import SpaceReclaimer
 from dqlite_py.backup.storage import PROBE_TIMEOUT_S, SnapshotRefused
+from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.errors import DqliteError, Fatal
 from dqlite_py.replica.replica import Replica
@@ -91,6 +93,7 @@ class BackupService:
     async def run(self) -> None:
         """Run until cancelled. Raises only errors that must end the server."""
         await self._replica.wait_ready()
+        overlap.require_not_withdrawn(self._replica.cluster_id, self._data_dir)
         if not self._saves_base_first():
             self.may_serve.set()
         await self._recipients.start()
@@ -102,12 +105,7 @@ class BackupService:
             if not self.may_serve.is_set():
                 await self._wait_for_first_base(primary)
                 if primary.first_base_listing is not None:
-                    await overlap.withdraw_if_outdated(
-                        primary.first_base_listing,
-                        self._replica.cluster_id,
-                        self._data_dir,
-                        is_founding=self._is_founding,
-                    )
+                    await self._check_for_overlap(primary.first_base_listing)
                 self.may_serve.set()
             if self._stopping.is_set():
                 return
@@ -117,6 +115,13 @@ class BackupService:
                 self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:
                 tasks.create_task(self._sampler.run())
+
+    async def _check_for_overlap(self, inventory: BackupInventory) -> None:
+        cluster_id = self._replica.cluster_id
+        if self._is_founding:
+            await run_in_backup_thread(lambda _: overlap.withdraw_if_outdated(inventory, cluster_id, self._data_dir))
+        else:  # an earlier process may have served clients, whose writes only this snapshot has
+            overlap.require_no_rival(inventory, cluster_id)
 
     def _is_sole_voter(self) -> bool:
         return [one.id for one in self._replica.members() if not one.is_learner] == [self._replica.member_id]
@@ -157,7 +162,8 @@ class BackupService:
         try:
             await stop_serving()
             await self._save_applied_writes()
-            overlap.require_no_rival(await self._schedulers[0].list_backups(), self._replica.cluster_id)
+            for scheduler in self._schedulers:
+                overlap.require_no_rival(await scheduler.list_backups(), self._replica.cluster_id)
         finally:
             saved.set()
             for task in (await asyncio.wait(holding, timeout=CLAIM_EXPIRY_S))[1]:

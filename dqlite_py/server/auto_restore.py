@@ -98,8 +98,12 @@ class AutoRestore:
         ]
         staged = await stage(sources[0])
         if len(copies) > 1 and copies[1].last_index > staged.saved_index:
-            second = await stage(sources[1])
-            staged = second if second.saved_index >= staged.saved_index else await stage(sources[0])
+            second = None
+            try:
+                second = await stage(sources[1])
+            except SnapshotRefused as error:
+                self._warn(error.reason)
+            staged = second if second and second.saved_index >= staged.saved_index else await stage(sources[0])
         return replace(staged, auto_restore_index=max(copies[0].last_index, staged.saved_index))
 
     def _warn(self, message: str) -> None:

@@ -118,6 +118,13 @@ def test_other_clusters_in_a_shared_mirror_are_ignored():
     assert choice(destination("first", saved(1, 20, 0)), mirror) == ("mirror", 1, 25)
 
 
+def test_a_copy_that_an_operator_has_restored_into_a_shared_mirror_is_not_continued():
+    first, warnings = destination("first", saved(1, 20, 0)), []
+    mirror = destination("mirror", saved(7, 900, 2, (1, 15)), saved(8, 1900, 3, (7, 900), 900))
+    assert find_newest([first, mirror], warnings.append) == [("first", 1, 20)]
+    assert len(warnings) == 1
+
+
 def test_an_abandoned_history_in_the_mirror_does_not_count_as_newer():
     mirror = destination("mirror", saved(1, 90, 0))
     mirror.other_files.append(("1.forked", 0))

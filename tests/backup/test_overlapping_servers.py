@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sys
 import time
 from contextlib import ExitStack, contextmanager
@@ -11,7 +12,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import claims
+from dqlite_py.backup import claims, overlap
+from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.server import auto_restore
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
@@ -69,17 +71,29 @@ def serves(server):
     return server.process.poll() is None
 
 
+def pause_while_saving(server, location):
+    for _ in range(5):  # a busy host can miss the moment
+        bring_up(server)
+        server.hang_up()
+        for number in range(8):  # they prolong the last backup
+            server.client.put(b"large%d" % number, os.urandom(1 << 20))
+        server.client.put(b"k", b"")
+        server.process.terminate()
+        while server.process.poll() is None and not any(location.glob(".stopping-*")):
+            time.sleep(0.001)
+        server.process.send_signal(signal.SIGSTOP)
+        time.sleep(0.2)
+        if any(location.glob(".stopping-*")):
+            return
+        server.process.send_signal(signal.SIGCONT)
+        assert server.wait_exit(WITHIN_S) == 0
+    pytest.fail("the stopping server keeps no marker")
+
+
 @pytest.mark.process
 def test_a_replacement_waits_for_the_last_backup(container, tmp_path):
     old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
-    bring_up(old)
-    for number in range(8):  # they prolong the last backup
-        old.client.put(b"large%d" % number, os.urandom(1 << 20))
-    old.client.put(b"k", b"")
-    old.process.terminate()
-    while not any(tmp_path.glob(".stopping-*")):
-        assert old.process.poll() is None
-    old.pause()
+    pause_while_saving(old, tmp_path)
     new.start(wait=False)
     new.wait_log(b"waiting for a stopping server", WITHIN_S)
     old.resume()
@@ -120,7 +134,7 @@ def test_an_overlap_fails_the_stop_and_each_start_until_an_operator_chooses(cont
 
 
 @pytest.mark.process
-def test_a_replacement_withdraws_if_the_last_backup_precedes_its_first_snapshot(container, tmp_path):
+def test_a_restarted_replacement_keeps_its_first_snapshot_and_reports_the_conflict(container, tmp_path):
     old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
     bring_up(old)
     old.client.put(b"k", b"")
@@ -130,9 +144,24 @@ def test_a_replacement_withdraws_if_the_last_backup_precedes_its_first_snapshot(
     for path in set(tmp_path.iterdir()) - before:  # as if it had been killed before its first snapshot
         path.unlink()
     stop_and_lose_data(old)
-    for _ in range(2):
-        new.start(wait=False)
-        assert "may lack writes" in refusal_of(new)
+    new.start(wait=False)
+    assert "--restore-timeline" in refusal_of(new)
+    assert len(BackupLister(str(tmp_path)).list().timelines) == 2
+
+
+@pytest.mark.process
+def test_a_withdrawn_cluster_leaves_no_backup_and_does_not_restart(container, tmp_path):
+    old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
+    bring_up(old)
+    old.client.put(b"k", b"")
+    bring_up(new)
+    cluster_id = new.client.status().header.cluster_id
+    new.kill()
+    old.terminate(WITHIN_S)
+    with pytest.raises(SnapshotRefused, match="may lack writes"):
+        overlap.withdraw_if_outdated(BackupLister(str(tmp_path)).list(), cluster_id, str(new.address.data_dir))
+    new.start(wait=False)
+    assert "may lack writes" in refusal_of(new)
     shutil.rmtree(new.address.directory)
     bring_up(new)
     assert keys_of(new) == {b"k"}
