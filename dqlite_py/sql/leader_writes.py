@@ -102,7 +102,7 @@ class LeaderWrites:
     _running: dict[tuple[str, str], dict[CpuDeadline, None]] = field(default_factory=dict)
 
     def submit(
-        self, request: pb.ExecuteRequest, caller: Caller | None, state: AuthState
+        self, request: pb.ExecuteRequest, caller: Caller | None, state: AuthState, *, is_forwarded: bool = False
     ) -> Promise[pb.ExecuteResponse]:
         """Authorize a request against the committed ``state``, and queue it.
 
@@ -116,7 +116,7 @@ class LeaderWrites:
         except Exception as error:
             _fail(response, error)
             return response
-        response.memory, response.abandon = write.command.memory, partial(self._abandon, write)
+        response.memory, response.abandon = write.command.memory, partial(self._abandon, write, is_forwarded)
         try:
             attempt = self._enqueue(write)
         except Exception as error:
@@ -183,11 +183,13 @@ class LeaderWrites:
             group.grant.close()
             self.liveness_poller.remove_waiter()
 
-    def _abandon(self, write: _Write) -> None:
+    def _abandon(self, write: _Write, is_forwarded: bool) -> None:
         assert write.attempt is not None
         write.attempt.cancel()
         # The client no longer waits for an earlier attempt either. After the release, this would stop a retry.
-        self.interrupt(*write.name)
+        # A forwarded attempt also ends with its peer connection, while the client may wait for another attempt.
+        if not is_forwarded:
+            self.interrupt(*write.name)
         self._release(write)
 
     def _enqueue(self, write: _Write) -> Promise[SqlOutcome]:

@@ -176,7 +176,8 @@ class SqlService:
     async def _serve_execute(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)
         state = await self._auth_cache.committed_state()
-        response = await self._writes.submit(pb.ExecuteRequest.FromString(data), unpack_caller(caller), state)
+        request = pb.ExecuteRequest.FromString(data)
+        response = await self._writes.submit(request, unpack_caller(caller), state, is_forwarded=True)
         return encode_write_reply(self._replica, response)
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
