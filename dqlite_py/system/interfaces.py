@@ -24,7 +24,8 @@ _ADDRESS: Final = struct.Struct("=BBBxI")  # ifaddrmsg: family, prefix length, f
 _ROUTE: Final = struct.Struct("=BB2xB2xB4x")  # rtmsg: family, prefix length, table, type
 _RTM_GETLINK, _RTM_GETADDR, _RTM_GETROUTE = 18, 22, 26
 _NLMSG_ERROR, _NLMSG_DONE, _NLM_F_DUMP_REQUEST, _NLA_TYPE_MASK = 2, 3, 0x301, 0x3FFF
-_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND, _IFF_UP = 3, 10, 18, 1, 1
+_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 10, 18, 1
+_IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _IFA_F_SECONDARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED = 0x01, 0x08, 0x20
 _RTA_DST, _RTA_OIF, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_MULTIPATH = 1, 4, 6, 7, 9
@@ -57,6 +58,7 @@ class Interface:
     kind: str = ""  # the driver of a virtual interface, such as "dummy" or "bridge"
     is_up: bool = True
     is_port: bool = False  # it belongs to a bridge or a bond
+    has_carrier: bool = True  # it is up, and has a link or needs none
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,8 @@ def read_network(towards: Sequence[str] = ()) -> Network:
     for (index, flags), attributes in _dump(_RTM_GETLINK, _LINK):
         kind = _text(_attributes(attributes.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b""))
         name, is_port = _text(attributes[_IFLA_IFNAME]), _IFLA_MASTER in attributes
-        interfaces[index] = Interface(name, tuple(addresses[index]), kind, bool(flags & _IFF_UP), is_port)
+        is_up, has_carrier = bool(flags & _IFF_UP), bool(flags & _IFF_LOWER_UP)
+        interfaces[index] = Interface(name, tuple(addresses[index]), kind, is_up, is_port, has_carrier)
     servers = tuple(route for url in towards for route in _server_routes(url))
     return Network(tuple(interfaces.values()), tuple(_read_routes(interfaces)), servers)
 
