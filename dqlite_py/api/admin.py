@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable
@@ -14,6 +15,7 @@ from dqlite_py.api import backup_health
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
+from dqlite_py.cluster.presence import PROCESS_ID
 from dqlite_py.errors import NoLeader, ReadInterrupted, ReadOvertaken
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
@@ -23,6 +25,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.sql.integrity_check import supervised_problems
 from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.system.interfaces import read_network
 from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
@@ -48,6 +51,7 @@ class AdminHandlers:
     measure_data_age_s: Callable[[], float | None] = lambda: None
     list_refused_joins: Callable[[], Iterable[pb.RefusedJoin]] = tuple
     would_auth_lock_out: Callable[[], bool] = lambda: False
+    excluded_addresses: tuple[str, ...] = ()
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -84,8 +88,12 @@ class AdminHandlers:
         connections, certificates, backups and disk space.
         """
         replica = self.replica
+        held = await asyncio.to_thread(_held, self.excluded_addresses) if self.excluded_addresses else ()
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
+            process_id=PROCESS_ID,
+            excluded_addresses=self.excluded_addresses,
+            held_addresses=held,
             others=_peer_messages(replica),
             members=map(_listed_member, replica.members()),
             files=[
@@ -187,6 +195,14 @@ def redact_description(described: pb.DescribeResponse) -> None:
         database.ClearField("name")
     for webhook in described.webhooks:
         webhook.CopyFrom(WebhookStatus(state=webhook.state, lag_s=webhook.lag_s))
+
+
+def _held(addresses: Iterable[str]) -> list[str]:
+    """Return those of ``addresses`` that this machine has. Blocks briefly."""
+    try:
+        return list(filter(read_network().interface_with, addresses))
+    except OSError:  # the address follower logs this
+        return []
 
 
 def _listed_member(member: Member) -> pb.ListedMember:

@@ -24,8 +24,8 @@ from hashlib import sha256
 from typing import Any
 
 from dqlite_py.cluster import ids, peer_probe
+from dqlite_py.cluster.canonical import canonical_encode
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder_state, joiner_state
-from dqlite_py.cluster.join_protocol import canonical_encode
 from dqlite_py.cluster.peer_probe import ProbeKey
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
+from dqlite_py.seams import Stream
 from dqlite_py.system.listening import describe_socket_error
 
 ENROLLMENT_MAGIC: Final = b"dqlite-py enrollment 1\n"
@@ -77,7 +78,7 @@ class EnrollmentFrame:
             raise ValueError("not an enrollment message")
         if len(received) < _HEADER_BYTES:
             return None
-        length = int.from_bytes(received[len(ENROLLMENT_MAGIC) : len(ENROLLMENT_MAGIC) + _LENGTH_BYTES], "big")
+        length = _body_length(received)
         if length > MAX_BODY_BYTES:
             raise ValueError("the enrollment message is too long")
         body = received[_HEADER_BYTES : _HEADER_BYTES + length]
@@ -116,7 +117,35 @@ def send_request(url: str, token: ClusterToken, kind: str, **fields: Any) -> dic
     Raises EnrollmentFailed.
     """
     request = request_frame(token, {"kind": kind, **fields})
-    response = _exchange(url, request)
+    return _verified(url, token, request, _exchange(url, request))
+
+
+async def exchange_on(stream: Stream, url: str, token: ClusterToken, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Send a request on a new connection without TLS, and return the verified response.
+
+    The caller applies a timeout. Raises EnrollmentFailed.
+    """
+    request = request_frame(token, fields)
+    stream.write(request.encode())
+    try:
+        header = await stream.read_exactly(_HEADER_BYTES)
+        response = EnrollmentFrame.decode(header)  # this checks the length too
+        response = response or EnrollmentFrame(header[-_MAC_BYTES:], await stream.read_exactly(_body_length(header)))
+    except (ValueError, ConnectionError):
+        raise _unsupported(url) from None
+    return _verified(url, token, request, response)
+
+
+def _body_length(header: bytes) -> int:
+    return int.from_bytes(header[len(ENROLLMENT_MAGIC) : len(ENROLLMENT_MAGIC) + _LENGTH_BYTES], "big")
+
+
+def _unsupported(url: str) -> EnrollmentFailed:
+    detail = "the server is not dqlite-py 0.3.0 or newer, or does not use the installer's certificates"
+    return EnrollmentFailed(url, EnrollmentFailureReason.UNSUPPORTED, detail)
+
+
+def _verified(url: str, token: ClusterToken, request: EnrollmentFrame, response: EnrollmentFrame) -> dict[str, Any]:
     expected = _mac(token, _RESPONSE_LABEL + request.mac, response.body)
     if not hmac.compare_digest(response.mac, expected):
         raise EnrollmentFailed(url, EnrollmentFailureReason.WRONG_TOKEN, "the server does not accept this token")
@@ -128,11 +157,7 @@ def send_request(url: str, token: ClusterToken, kind: str, **fields: Any) -> dic
 
 def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
     endpoint = Endpoint.parse("server", url)
-    unsupported = EnrollmentFailed(
-        url,
-        EnrollmentFailureReason.UNSUPPORTED,
-        "the server is not dqlite-py 0.3.0 or newer, or does not use the installer's certificates",
-    )
+    unsupported = _unsupported(url)
     if not endpoint.uses_tls or endpoint.is_unix:
         raise unsupported
     try:

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import hmac
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from dqlite_py.cluster.canonical import Field, canonical_encode
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.errors import AuthenticationFailed, InvalidSetting
@@ -36,8 +37,6 @@ READ_REPLICAS_UNSUPPORTED = "--replica needs release 0.5.0 or later on the membe
 _LABEL_CHALLENGE = b"dqlite-py join 1: member answers challenge"
 _LABEL_REDEEM = b"dqlite-py join 1: joiner redeems"
 _LABEL_RESPONSE = b"dqlite-py join 1: member answers redeem"
-
-_Field = bytes | str | int | Sequence["_Field"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +121,8 @@ class JoinProver:
         if response.cluster_id != self.cluster_id:
             raise AuthenticationFailed(detail="the response is from a different cluster")
 
-    def _mac(self, label: bytes, nonces: JoinNonces, *fields: _Field) -> bytes:
-        bound: _Field = (label, nonces.client, nonces.server, self.token_id, self.cluster_id, self.member_id, *fields)
+    def _mac(self, label: bytes, nonces: JoinNonces, *fields: Field) -> bytes:
+        bound: Field = (label, nonces.client, nonces.server, self.token_id, self.cluster_id, self.member_id, *fields)
         return hmac.digest(self.key, canonical_encode(bound), "sha256")
 
     @staticmethod
@@ -137,18 +136,6 @@ def make_join_prover(token: ClusterToken, cluster_id: int, member_id: int) -> Jo
     one cluster.
     """
     return JoinProver(token.key, token.id, cluster_id, member_id)
-
-
-def canonical_encode(value: _Field) -> bytes:
-    """Serialise ``value`` so that no two different values give the same bytes."""
-    if isinstance(value, bytes):
-        return b"b" + len(value).to_bytes(8, "big") + value
-    if isinstance(value, str):
-        data = value.encode("utf-8", "surrogatepass")
-        return b"s" + len(data).to_bytes(8, "big") + data
-    if isinstance(value, int):
-        return b"i" + value.to_bytes(8, "big")
-    return b"l" + len(value).to_bytes(8, "big") + b"".join(map(canonical_encode, value))
 
 
 class PendingChallenges:
@@ -199,12 +186,12 @@ def join_request_error(request: JoinRequest) -> str:
     return ""
 
 
-def _request_fields(request: JoinRequest) -> _Field:
+def _request_fields(request: JoinRequest) -> Field:
     # A member that does not know the flag rejects the proof, so it cannot admit a read replica as a voter.
     return (request.name, request.peer_urls, request.client_urls, *(["read replica"] * request.is_read_replica))
 
 
-def _response_fields(response: JoinResponse) -> _Field:
+def _response_fields(response: JoinResponse) -> Field:
     return (
         response.cluster_id,
         response.member_id,
@@ -214,7 +201,7 @@ def _response_fields(response: JoinResponse) -> _Field:
     )
 
 
-def _member_fields(members: Iterable[Member]) -> _Field:
+def _member_fields(members: Iterable[Member]) -> Field:
     return tuple(
         (member.id, member.name, member.peer_urls, member.client_urls, int(member.is_learner)) for member in members
     )

@@ -235,6 +235,20 @@ async def _challenge(channel: JoinChannel, token: ClusterToken, client_nonce: by
     return challenge
 
 
+async def fetch_challenge(url: str, token: ClusterToken, own: TlsFiles) -> join_pb2.ChallengeResponse:
+    """Return the identity of the server at a client URL, without joining it.
+
+    Raises OSError, and StartRefused if the server does not share the token.
+    """
+    try:
+        channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
+        return await _challenge(channel, token, secrets.token_bytes(join_protocol.NONCE_BYTES))
+    except GrpcError as refusal:
+        raise StartRefused(reason=_describe_refusal(url, refusal)) from None
+    except AuthenticationFailed as error:
+        raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
+
+
 async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFiles) -> int:
     """Return the cluster id of the first server at ``urls`` that responds, without joining it.
 

@@ -1,4 +1,4 @@
-"""Peer probes: single authenticated requests to a peer port, by servers that have no data yet.
+"""Peer probes: single authenticated requests to a peer port, by a survey or a server that has no data yet.
 
     prober                                         host, on its peer port
       | -- magic, version, nonce, token id ------>  |
@@ -24,12 +24,12 @@ from typing import Any
 
 import msgpack
 
-from dqlite_py.cluster.join_protocol import NONCE_BYTES, canonical_encode
+from dqlite_py.cluster.canonical import canonical_encode
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError, PeerTooOld, StartRefused
 from dqlite_py.peers.contract import UPGRADE_ADVICE, PeerIdentity
 from dqlite_py.peers.frames import FrameError, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import NON_MEMBER_ID, PEER_PROBE_MAGIC, Handshaker
+from dqlite_py.peers.handshake import NON_MEMBER_ID, NONCE_BYTES, PEER_PROBE_MAGIC, Handshaker
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.seams import Network, Stream
 

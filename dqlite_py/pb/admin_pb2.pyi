@@ -241,6 +241,10 @@ class DescribeResponse(_message.Message):
     DATABASE_BYTES_FIELD_NUMBER: _builtins.int
     ADVICE_AFTER_MOVE_FIELD_NUMBER: _builtins.int
     AUTH_WOULD_LOCK_OUT_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    EXCLUDED_ADDRESSES_FIELD_NUMBER: _builtins.int
+    HELD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -259,6 +263,8 @@ class DescribeResponse(_message.Message):
     """Set while the member has a new address and cannot find a quorum: how to reconnect it."""
     auth_would_lock_out: _builtins.bool
     """Set while authentication is disabled, if no user with the role root could log in to this member."""
+    process_id: _builtins.str
+    """A random id of the running process. Versions before 0.6.0 set neither this nor the next three fields."""
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenMember]:
         """The other members, ordered by id."""
@@ -319,6 +325,14 @@ class DescribeResponse(_message.Message):
     def refused_joins(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedJoin]:
         """The servers whose join requests this member has refused within the last minute."""
 
+    @_builtins.property
+    def excluded_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The member's --exclude-addresses, such as the virtual IP, and those of them that its machine has now."""
+
+    @_builtins.property
+    def held_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def conflicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Conflict]: ...
     def __init__(
         self,
         *,
@@ -347,10 +361,14 @@ class DescribeResponse(_message.Message):
         database_bytes: _builtins.int = ...,
         advice_after_move: _builtins.str = ...,
         auth_would_lock_out: _builtins.bool = ...,
+        process_id: _builtins.str = ...,
+        excluded_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        held_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        conflicts: _abc.Iterable[Global___Conflict] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "faults", b"faults", "files", b"files", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "conflicts", b"conflicts", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "excluded_addresses", b"excluded_addresses", "faults", b"faults", "files", b"files", "held_addresses", b"held_addresses", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "process_id", b"process_id", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
@@ -366,6 +384,34 @@ class DescribeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_log_index) -> _WhichOneofReturnType__last_log_index | None: ...
 
 Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
+
+@_typing.final
+class Conflict(_message.Message):
+    """A server outside the cluster whose data has the same origin, and may have writes that the cluster lacks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    IS_STALE_FIELD_NUMBER: _builtins.int
+    problem: _builtins.str
+    remedy: _builtins.str
+    is_stale: _builtins.bool
+    """The server has not been heard of for some minutes."""
+    def __init__(
+        self,
+        *,
+        problem: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+        is_stale: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stale", b"is_stale", "problem", b"problem", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Conflict: _TypeAlias = Conflict  # noqa: Y015
 
 @_typing.final
 class BackupSettings(_message.Message):

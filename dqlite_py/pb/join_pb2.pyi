@@ -58,6 +58,7 @@ class ChallengeResponse(_message.Message):
     PROOF_FIELD_NUMBER: _builtins.int
     PEER_URLS_FIELD_NUMBER: _builtins.int
     ADMITS_READ_REPLICAS_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     server_nonce: _builtins.bytes
     cluster_id: _builtins.int
@@ -67,6 +68,8 @@ class ChallengeResponse(_message.Message):
     """Proves that the server knows the secret. Covers the nonces, token_id, cluster_id and member_id."""
     admits_read_replicas: _builtins.bool
     """Whether the member understands `is_read_replica`. Not covered by the proof."""
+    process_id: _builtins.str
+    """A random id of the running process. Empty before 0.6.0. Not covered by the proof."""
     @_builtins.property
     def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """That member's peer URLs, on which the joiner tests its certificate. Not covered by the proof."""
@@ -81,10 +84,11 @@ class ChallengeResponse(_message.Message):
         proof: _builtins.bytes = ...,
         peer_urls: _abc.Iterable[_builtins.str] | None = ...,
         admits_read_replicas: _builtins.bool = ...,
+        process_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_read_replicas", b"admits_read_replicas", "cluster_id", b"cluster_id", "member_id", b"member_id", "peer_urls", b"peer_urls", "proof", b"proof", "server_nonce", b"server_nonce", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_read_replicas", b"admits_read_replicas", "cluster_id", b"cluster_id", "member_id", b"member_id", "peer_urls", b"peer_urls", "process_id", b"process_id", "proof", b"proof", "server_nonce", b"server_nonce", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

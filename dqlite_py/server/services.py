@@ -290,6 +290,7 @@ class ServerServices:
             self.data_age.measure_s,
             self._joins.refusals.current,
             lambda: self.auth_service.would_lock_out,
+            own.excluded_addresses,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

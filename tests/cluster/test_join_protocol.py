@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from dqlite_py.cluster.canonical import canonical_encode
 from dqlite_py.cluster.join_protocol import (
     JoinNonces,
     JoinProver,
     JoinRequest,
     JoinResponse,
     PendingChallenges,
-    canonical_encode,
     join_request_error,
     make_join_prover,
 )
