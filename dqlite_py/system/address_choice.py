@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final
 
@@ -26,13 +26,15 @@ def choose_address(
     node_ips: Sequence[str] = (),
     interface: str = "",
     excluded: Collection[str] = (),
+    members: Collection[str] = (),
 ) -> str:
     """Return the address that this machine advertises.
 
     The order of precedence is: ``given``, ``installed`` while the machine has it, k3s's
     ``node_ips``, an address of ``interface``, and detection. Detection ignores dummy interfaces and
     container networks that hold no server. The result is never one of the ``excluded`` virtual
-    addresses. Raises StartRefused if there is no address, or if the result would be a guess.
+    addresses. A first address has the IP version of the hosts that the ``members`` advertise, if
+    possible. Raises StartRefused if there is no address, or if the result would be a guess.
     """
     virtual = {_normalized(one) for one in excluded}
     if given:
@@ -45,13 +47,34 @@ def choose_address(
     if node_ips:
         raise _refused(f"k3s's node-ip {','.join(node_ips)} is not an address of this machine alone")
     lost = installed if is_ip_address(installed) else ""
-    eligible = [one for one in network.interfaces if (one.name == interface if interface else is_external(one))]
-    candidates = {one.name: found for one in eligible if (found := _usable_addresses(one, virtual, lost))}
+    candidates = _candidates(network, interface, virtual, lost)
     if not interface:
-        return _detect(network, candidates, lost)
-    if not candidates:
+        address = _detect(network, candidates, lost)
+    elif candidates:
+        address = _on_cluster_subnet(network, candidates, lost) or candidates[interface][0].ip
+    else:
         raise _refused(f"the interface {interface} has no usable address")
-    return _on_cluster_subnet(network, candidates, lost) or candidates[interface][0].ip
+    return address if lost else _in_version_of_members(network, candidates, members, address)
+
+
+def confirmed_address(
+    network: Network,
+    lost: str,
+    dialed: Collection[str],
+    members: Collection[str],
+    *,
+    interface: str = "",
+    excluded: Collection[str] = (),
+) -> str:
+    """Return a replacement for the address ``lost`` that connected members confirm, or "".
+
+    It is one of the hosts that they have ``dialed``, or else is in the subnet of a host that the
+    ``members`` advertise. A mere route to a member proves nothing, because it may pass through NAT.
+    """
+    virtual, reached = set(map(_normalized, excluded)), set(map(_normalized, dialed))
+    own = (one.ip for found in _candidates(network, interface, virtual, "").values() for one in found)
+    nearby = _on_subnet_of(filter(is_ip_address, members), _candidates(network, interface, virtual, lost))
+    return next((ip for ip in own if ip in reached), nearby)
 
 
 def is_external(interface: Interface) -> bool:
@@ -74,6 +97,11 @@ def _normalized(host: str) -> str:
     return str(ip_address(ip)) if is_ip_address(ip) else host
 
 
+def _candidates(network: Network, interface: str, virtual: Collection[str], lost: str) -> dict[str, list[Address]]:
+    eligible = [one for one in network.interfaces if (one.name == interface if interface else is_external(one))]
+    return {one.name: found for one in eligible if (found := _usable_addresses(one, virtual, lost))}
+
+
 def _usable_addresses(interface: Interface, virtual: Collection[str], lost: str) -> list[Address]:
     """Return the addresses that may be advertised, with the most stable one first.
 
@@ -85,8 +113,9 @@ def _usable_addresses(interface: Interface, virtual: Collection[str], lost: str)
         if interface.is_up and one.ip not in virtual and (not lost or _is_same_version(one.ip, lost))
         if not ip_address(one.ip).is_link_local and not ip_address(one.ip).is_loopback
     ]
-    # Load balancers add their addresses with the longest prefix.
-    return sorted(usable, key=lambda one: (":" in one.ip, one.is_deprecated, one.is_secondary, one.prefix_length == 32))
+    # When an address is lost, the kernel promotes a floating one to primary, so the next lease is secondary.
+    usable.sort(key=lambda one: (not (lost and one.is_leased), one.is_secondary))
+    return sorted(usable, key=lambda one: (":" in one.ip, one.is_deprecated, not one.has_subnet))
 
 
 def _is_same_version(one: str, other: str) -> bool:
@@ -95,9 +124,33 @@ def _is_same_version(one: str, other: str) -> bool:
 
 def _on_cluster_subnet(network: Network, candidates: Mapping[str, list[Address]], lost: str) -> str:
     """Return an address in the subnet of the ``lost`` one or of another server, or ""."""
-    neighbours = filter(None, (lost, *(route.server for route in network.towards)))
+    return _on_subnet_of(filter(None, (lost, *(route.server for route in network.towards))), candidates)
+
+
+def _on_subnet_of(neighbours: Iterable[str], candidates: Mapping[str, list[Address]]) -> str:
     addresses = [one for found in candidates.values() for one in found]
     return next((one.ip for ip in neighbours for one in addresses if one.is_on_link(ip)), "")
+
+
+def _in_version_of_members(
+    network: Network, candidates: Mapping[str, list[Address]], members: Collection[str], detected: str
+) -> str:
+    """Return an address that leads to the cluster in its IP version, or else the ``detected`` one.
+
+    In doubt, the version is IPv4, because an IPv6 prefix often expires with the internet connection.
+    """
+    ips = [*filter(is_ip_address, members)] or [route.server for route in network.towards]
+    ips = [ip for ip in ips if ":" not in ip] or ips
+    if not ips or _is_same_version(detected, ips[0]) or ip_address(detected).is_loopback:
+        return detected
+    towards = tuple(
+        route
+        for route in network.towards
+        if _is_same_version(route.server, ips[0]) and not ip_address(route.source).is_loopback
+        if ip_address(route.source).is_global or not ip_address(route.server).is_global  # otherwise there is NAT
+    )
+    routed = _routed_address(Network(network.interfaces, towards=towards), candidates)
+    return routed or _on_subnet_of(ips, candidates) or detected
 
 
 def _detect(network: Network, candidates: Mapping[str, list[Address]], lost: str) -> str:

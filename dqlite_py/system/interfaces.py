@@ -27,7 +27,7 @@ _NLMSG_ERROR, _NLMSG_DONE, _NLM_F_DUMP_REQUEST, _NLA_TYPE_MASK = 2, 3, 0x301, 0x
 _IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 10, 18, 1
 _IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
-_IFA_F_SECONDARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED = 0x01, 0x08, 0x20
+_IFA_F_SECONDARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED, _IFA_F_PERMANENT = 0x01, 0x08, 0x20, 0x80
 _RTA_DST, _RTA_OIF, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_MULTIPATH = 1, 4, 6, 7, 9
 _RT_TABLE_MAIN, _RTN_UNICAST = 254, 1
 _ADDRESS_BYTES: Final[dict[int, int]] = {socket.AF_INET: 4, socket.AF_INET6: 16}
@@ -43,6 +43,12 @@ class Address:
     prefix_length: int = 24
     is_secondary: bool = False  # a further IPv4 address of a subnet, or a temporary IPv6 address
     is_deprecated: bool = False
+    is_leased: bool = False  # an IPv4 address with a lifetime, which DHCP clients set
+
+    @property
+    def has_subnet(self) -> bool:
+        """Whether this is anything but a /32 address of IPv4, which is the kind that load balancers add."""
+        return self.prefix_length != 32 or ":" in self.ip
 
     def is_on_link(self, ip: str) -> bool:
         """Return whether ``ip`` is in the subnet of this address."""
@@ -144,7 +150,9 @@ def _read_addresses() -> defaultdict[int, list[Address]]:
         if family in _ADDRESS_BYTES and not flags & _IFA_F_DADFAILED:
             # On a point-to-point link, IFA_ADDRESS is the other end.
             ip = str(ip_address(attributes.get(_IFA_LOCAL) or attributes[_IFA_ADDRESS]))
-            found[index].append(Address(ip, length, bool(flags & _IFA_F_SECONDARY), bool(flags & _IFA_F_DEPRECATED)))
+            is_secondary, is_deprecated = bool(flags & _IFA_F_SECONDARY), bool(flags & _IFA_F_DEPRECATED)
+            is_leased = family == socket.AF_INET and not flags & _IFA_F_PERMANENT
+            found[index].append(Address(ip, length, is_secondary, is_deprecated, is_leased))
     return found
 
 

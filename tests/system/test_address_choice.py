@@ -62,6 +62,25 @@ def test_a_doubtful_address_is_refused(network: Network, options: dict[str, Any]
         choose_address(network, **options)
 
 
+@pytest.mark.parametrize(
+    ("servers", "members", "expected"),
+    [
+        (["fd00::2", "10.0.0.2"], ["10.0.0.2"], "10.0.0.1"),
+        (["10.0.0.2", "fd00::2"], ["fd00::2"], "fd00::1"),
+        (["fd00::2"], ["fd00::3", "10.0.0.2"], "10.0.0.1"),
+        (["fd05::2", "10.5.0.2"], ["n2.test"], "10.0.0.1"),
+        (["fd00::2"], [], "fd00::1"),
+        (["fd05::2"], ["10.5.0.2"], "fd00::1"),
+        (["fd05::2", "11.0.0.2"], ["11.0.0.2"], "fd00::1"),  # IPv4 passes through NAT
+    ],
+)
+def test_a_joining_machine_prefers_the_ip_version_of_the_members(
+    servers: list[str], members: list[str], expected: str
+) -> None:
+    towards = tuple(ServerRoute(ip, "fd00::1" if ":" in ip else "10.0.0.1") for ip in servers)
+    assert choose_address(Network(TWO.interfaces, TWO.routes, towards), members=members) == expected
+
+
 @pytest.mark.process
 def test_addresses_and_routes_are_read_without_any_package(tmp_path: Path) -> None:
     requires(NETWORK_NAMESPACES)
@@ -71,13 +90,15 @@ from dqlite_py.system.interfaces import read_network
 print(read_network(["https://10.7.0.1:2379", "https://[fd99::1]:2379"]))"""
     with Machines(1, tmp_path) as machines:
         output = machines.all[0].run(
-            "ip address add 10.0.0.9/24 dev eth0 && ip route add default via 10.0.0.254 metric 7 src 10.0.0.9 && "
+            "ip link add name spare type veth && ip link set spare up && "
+            "ip address add 10.0.0.9/24 dev eth0 valid_lft 900 preferred_lft 900 && "
+            "ip route add default via 10.0.0.254 metric 7 src 10.0.0.9 && "
             f"python -S -c {shlex.quote(program)}"
         )
-    addresses = Address("10.0.0.1"), Address("10.0.0.9", is_secondary=True)
+    addresses = Address("10.0.0.1"), Address("10.0.0.9", is_secondary=True, is_leased=True)
     for expected in (
         *addresses,
-        "veth",
+        Interface("spare", kind="veth", has_carrier=False),
         Route("eth0", metric=7, source="10.0.0.9"),
         (ServerRoute("10.7.0.1", "10.0.0.9"),),
     ):

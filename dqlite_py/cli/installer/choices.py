@@ -111,6 +111,7 @@ def _address(facts: Facts) -> str:
             node_ips=k3s.items("node-ip") if k3s else (),
             interface=k3s.value("flannel-iface") if k3s else "",
             excluded=_excluded(facts),
+            members=facts.cluster.member_addresses,
         )
     except StartRefused:
         # An upgrade must work while the network is down, and URLs in the flags leave no doubt.
