@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import random
 import socket
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -16,8 +17,8 @@ from dqlite_py.config.settings import MemberConfig
 from dqlite_py.errors import StartRefused, classify_disk_error
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.seams import Disk, delay_to_next_multiple, replace_file
+from dqlite_py.server.address_tracker import AddressTracker, next_address
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.system.address_choice import choose_address
 from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
 from dqlite_py.system.network import TcpNetwork
 
@@ -25,29 +26,7 @@ log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 2.0
 FULL_CHECK_INTERVAL_S: Final = 30.0  # for changes without a notification, such as a new host name
-INTERFACE_FILE: Final = "address-interface"  # the interface that last had the installed address, or that joined
-
-
-def next_address(network: Network, own: MemberConfig, current: str, home_interface: str) -> str:
-    """Return the address for a member that advertises ``current``. Raises StartRefused if it must wait for one.
-
-    The member returns to its installed address, or else to ``home_interface``, whenever it can. An
-    outage of that interface therefore never leaves the member on another network.
-    """
-    excluded = own.excluded_addresses
-    if network.interface_with(own.installed_address):
-        return choose_address(network, installed=own.installed_address, excluded=excluded)
-    if name := own.address_interface or home_interface:
-        home = replace(network, interfaces=tuple(one for one in network.interfaces if one.name == name))
-        # An address without a subnet may be a load balancer's, so it is kept only while there is no better one.
-        is_stopgap = any((at.ip, at.prefix_length) == (current, 32) for one in home.interfaces for at in one.addresses)
-        preferred = own.installed_address if is_stopgap else current
-        try:
-            return choose_address(home, installed=preferred, interface=name, excluded=excluded)
-        except StartRefused:
-            if own.address_interface:
-                raise
-    return choose_address(network, installed=current, excluded=excluded)
+INTERFACE_FILE: Final = "address-interface"  # the interface to which the member returns whenever it can
 
 
 async def config_for_joining(config: ServerConfig, disk: Disk, tls: ServerTls) -> ServerConfig:
@@ -88,8 +67,7 @@ class AddressFollower:
         self._tls = tls
         self._network = network
         self._publisher = publisher
-        self._address = own.installed_address
-        self._home_interface = ""
+        self._tracker = AddressTracker(own, own.installed_address, "")
         self._link_local_ips: list[str] = []
         self._stored: dict[str, str] = {}  # by file name
         self._problem = ""
@@ -97,17 +75,18 @@ class AddressFollower:
     @property
     def client_urls(self) -> tuple[str, ...]:
         """The client URLs that the member advertises now."""
-        return _relocated(self._own, self._address).advertise_client_urls
+        return _relocated(self._own, self._tracker.address).advertise_client_urls
 
     async def start(self) -> None:
         """Check the address before the member connects. Without a network, the member keeps its last address."""
         if not self._own.follows_address:
             return
-        self._address = followed_address(self._own.data_dir) or self._address
+        address, home_interface = followed_address(self._own.data_dir) or self._own.installed_address, ""
         with suppress(FileNotFoundError):
-            self._home_interface = os.fsdecode(self._disk.read(f"{self._own.data_dir}/{INTERFACE_FILE}").strip())
-        self._stored = {ADDRESS_FILE: self._address, INTERFACE_FILE: self._home_interface}
-        self._network.link_interface = self._home_interface
+            home_interface = os.fsdecode(self._disk.read(f"{self._own.data_dir}/{INTERFACE_FILE}").strip())
+        self._tracker = AddressTracker(self._own, address, home_interface)
+        self._stored = {ADDRESS_FILE: address, INTERFACE_FILE: home_interface}
+        self._network.link_interface = home_interface
         self._advertise()
         await self.check()
 
@@ -127,7 +106,7 @@ class AddressFollower:
         """Move the member if necessary. A problem, such as a full disk, is logged once; the next check retries."""
         try:
             self._follow(await asyncio.to_thread(read_network))
-            for name, text in ((ADDRESS_FILE, self._address), (INTERFACE_FILE, self._home_interface)):
+            for name, text in ((ADDRESS_FILE, self._tracker.address), (INTERFACE_FILE, self._tracker.home_interface)):
                 if self._stored[name] != text:
                     await asyncio.to_thread(_store, self._disk, self._own, name, text)
                     self._stored[name] = text
@@ -144,28 +123,23 @@ class AddressFollower:
             log.warning(event, extra={"reason": reason})
 
     def _follow(self, network: Network) -> None:
+        tracker, publisher, previous = self._tracker, self._publisher, self._tracker.address
+        now_s = asyncio.get_running_loop().time()
         try:
-            self._take_address(network)
+            tracker.update(network, now_s, dialed=publisher.dialed_hosts(), members=publisher.peer_hosts())
+            if tracker.address != previous:
+                log.warning("this machine has a new address", extra={"address": tracker.address, "previous": previous})
         finally:  # lookups work even before the interface has an address
-            name = self._network.link_interface
+            publisher.is_address_lost = tracker.is_waiting
+            # A fixed rotation could keep step with the lookups, which would then miss an interface.
+            self._network.link_interface = random.choice(tracker.lookup_interfaces(network))  # noqa: S311
             # A link that is down has no link-local address, but usually gets the same one again.
-            self._link_local_ips = _link_local_ips(network, name) or self._link_local_ips
+            self._link_local_ips = _link_local_ips(network, tracker.interface) or self._link_local_ips
             self._advertise()
 
-    def _take_address(self, network: Network) -> None:
-        address = next_address(network, self._own, self._address, self._home_interface)
-        if address != self._address:
-            log.warning("this machine has a new address", extra={"address": address, "previous": self._address})
-            self._address = address
-        interface = network.interface_with(address)
-        assert interface is not None, "only an address of this machine is chosen"
-        if address == self._own.installed_address:
-            self._home_interface = interface.name
-        self._network.link_interface = interface.name
-
     def _advertise(self) -> None:
-        self._tls.certify_address("" if self._address == self._own.installed_address else self._address)
-        urls = _relocated(self._own, self._address).advertise_peer_urls
+        self._tls.certify_address("" if self._tracker.address == self._own.installed_address else self._tracker.address)
+        urls = _relocated(self._own, self._tracker.address).advertise_peer_urls
         hosts = [] if self._tls.verifies_peer_hosts else [*self._link_local_ips[:1], socket.gethostname()]
         endpoints = (replace(Endpoint.parse("", urls[0]), host=host) for host in hosts)
         self._publisher.move_to(urls, tuple(str(one) for one in endpoints if not one.is_loopback))

@@ -62,9 +62,17 @@ class Host:
             f"{'--witness' if self.is_witness else clients} {' '.join(tls)} {more}"
         )
 
-    def move(self, address: str) -> None:
+    def move(self, address: str, port: str = "eth0") -> None:
         self.address = address
-        self.run(f"ip -4 address flush dev eth0 && ip address add {address}/24 dev eth0")
+        self.run(f"ip -4 address flush dev {port} && ip address add {address}/24 dev {port}")
+
+    def change_port(self) -> None:
+        """Move the cable to the port eth1, which has no address yet, and leave eth0 without a link."""
+        self.run(
+            "ip link set eth0 down && ip address flush dev eth0 && "
+            f"ip link set eth0 name eth1 address 02:00:00:00:00:0{self.name[1]} && "
+            "ip link add eth0 type veth && ip link set eth0 up && ip link set eth1 up"
+        )
 
     def listed_urls(self) -> dict[str, list[str]]:
         """Read the member list through a quorum, and verify the certificate for the current address."""
@@ -124,6 +132,24 @@ def test_running_members_swap_their_addresses(hosts: list[Host]) -> None:
     second.move(first.installed)
     for host in hosts:
         host.run("ip neighbour flush all")  # a DHCP client would announce its address
+    wait_until_listed(*hosts)
+
+
+@pytest.mark.parametrize("has_kept_port", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_members_follow_their_cables_to_other_ports(hosts: list[Host], has_kept_port: bool) -> None:
+    install(*hosts)
+    wait_until_listed(*hosts)
+    first = hosts[0]
+    for host in hosts[has_kept_port:]:
+        host.change_port()
+    for number, host in enumerate(hosts, 1):
+        host.move(f"10.0.9.{number}", "eth0" if has_kept_port and host is first else "eth1")
+    if not has_kept_port:
+        first.machine.wait_for(b"service set --initial-cluster=n1=https://ADDRESS:2380,n2=")
+        first.machine.die()
+        first.installed = first.address
+        first.provision()
+        first.start("--initial-cluster " + ",".join(f"{one.name}=https://{one.address}:2380" for one in hosts))
     wait_until_listed(*hosts)
 
 

@@ -53,7 +53,7 @@ class Member:
             "peer-key-file": f"{folder}/peer.key",
             "peer-trusted-ca-file": f"{folder}/ca.crt",
         }
-        config, self.publisher = load(flags, {}, {}), Mock()
+        config, self.publisher = load(flags, {}, {}), Mock(dialed_hosts=list, peer_hosts=list)
         with closing(DataDir.open(OsDisk(), config.member.data_dir)) as datadir:
             self.tls: Any = load_server_tls(config, datadir, OsDisk())
         self.follower = AddressFollower(config.member, OsDisk(), self.tls, TcpNetwork(), self.publisher)

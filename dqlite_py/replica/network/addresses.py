@@ -16,7 +16,7 @@ from dqlite_py.errors import DiskFull, DqliteError, Fatal, PeerUrlExists
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.contract import CallRouter, Member
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S, PeerView
+from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S, PeerView, with_placeholder
 from dqlite_py.seams import replace_file
 
 PUBLISH_RETRY_S: Final = 2.0
@@ -28,6 +28,11 @@ class _State(NamedTuple):
 
     urls: tuple[str, ...] = ()
     is_pending: bool = False  # the leader has not confirmed that it has listed the URLs
+
+
+def _host(address: str) -> str:
+    """Return the host of a URL or of ``host:port``."""
+    return address.rpartition("//")[2].rpartition(":")[0].strip("[]")
 
 
 class PeerUrlPublisher:
@@ -49,6 +54,16 @@ class PeerUrlPublisher:
         self._router = router
         self._state: _State | None = None  # None until the state file has been read
         self._unreached_since_s: float | None = None
+        self.is_address_lost = False  # the machine no longer has the address in the advertised URLs
+
+    def dialed_hosts(self) -> list[str]:
+        """Return the hosts at which the connected members have reached this one."""
+        return sorted(map(_host, self._peer_view.transport.own_addresses_dialed_by_peers()))
+
+    def peer_hosts(self) -> list[str]:
+        """Return the hosts that the connected members advertise."""
+        transport = self._peer_view.transport
+        return sorted(_host(url) for one in transport.connected_peers() for url in transport.advertised_urls(one))
 
     def move_to(self, urls: tuple[str, ...], lookup_urls: tuple[str, ...]) -> None:
         """Advertise other URLs from now on, and let ``run`` publish them. Repeating a call has no effect."""
@@ -57,8 +72,13 @@ class PeerUrlPublisher:
             self._moved.set()
 
     def unpublished_urls(self) -> Sequence[str]:
-        """Return this member's peer URLs if it is known to have moved, and the member list lacks them."""
+        """Return this member's peer URLs if it is known to have moved, and the member list lacks them.
+
+        While the member has no address, their host is a placeholder for the operator.
+        """
         record = self._peer_view.catalog.member(self._peer_view.member_id)
+        if record is not None and self.is_address_lost:
+            return [with_placeholder(self._urls[0])]
         is_unlisted = record is not None and set(record.peer_urls) != set(self._urls) and self._has_moved(record)
         return self._urls if is_unlisted else ()
 

@@ -141,7 +141,7 @@ class UnreachablePeers:
         own = self._env.history.latest.catalog.member(own_id)
         assert own is not None, "only a listed member has unpublished URLs"
         entries = [f"{own.name}={url}" for url in own_urls]
-        entries += [f"{one.name}={_with_placeholder(url)}" for one in missing for url in one.peer_urls[:1]]
+        entries += [f"{one.name}={with_placeholder(url)}" for one in missing for url in one.peer_urls[:1]]
         flag = shlex.quote(f"--initial-cluster={','.join(entries)}").replace("`", r"\x60")  # backticks mark commands
         return (
             f"start the other members. If they have new addresses too, run `dqlite-py service set {flag}` on this "
@@ -279,7 +279,8 @@ class PeerView:
         return NotReadyReason("no leader has been elected yet", "check the logs of the other members")
 
 
-def _with_placeholder(url: str) -> str:
+def with_placeholder(url: str) -> str:
+    """Return ``url`` with a host that the operator must fill in."""
     return f"{url.partition(':')[0]}://ADDRESS:{url.rpartition(':')[2]}"
 
 
