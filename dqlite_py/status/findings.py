@@ -487,7 +487,7 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     voters = [one for one in now.members if not one.isLearner]
     unreachable = [one for one in voters if now.why_unreachable(one)]
     if moved := next((one for one in lost if one.description.advice_after_move), None):
-        problem = f"member {_label(now, moved)} has a new address and cannot find a quorum, so it has no leader"
+        problem = f"member {_label(now, moved)} has lost its old address and cannot find a quorum, so it has no leader"
         severity = _severity_of_losing(now, [moved.member_id]) if known else Severity.OUTAGE
         yield Finding(problem, printable(moved.description.advice_after_move), severity, is_transient=True)
     elif lost and not known and all(one.status.isLearner for one in lost) and not unreachable:
