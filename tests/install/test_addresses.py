@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -53,3 +54,14 @@ def test_the_documented_command_repairs_one_move_and_host_names_repair_the_next(
         renumber(machines, "10.0.8")
         first.reboot()  # with an outdated --initial-cluster
         wait_until_listed(first, "10.0.8")
+
+
+@pytest.mark.requires(*SYSTEMD_MACHINES)
+def test_the_printed_commands_move_a_single_server_to_another_port(machine: SystemdMachine) -> None:
+    machine.install_successfully("--cluster-init")
+    machine.configure_network("""ip address flush dev eth0; ip link add eth1 type veth
+        ip address add 10.0.9.1/24 dev eth1; ip link set eth1 up""")
+    for command in re.findall(r"`(dqlite-py service set .*?)`", machine.check_output("dqlite-py service install 2>&1")):
+        machine.check_output(command.replace("ADDRESS", "10.0.9.1"))
+    machine.configure_network("ip address flush dev eth1; ip address add 10.0.8.1/24 dev eth1")
+    eventually(lambda: "10.0.8.1:2380" in machine.run("dqlite-py member list").stdout, "the member moves", TIMEOUT_S)

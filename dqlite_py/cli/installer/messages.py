@@ -39,6 +39,12 @@ def announce(facts: Facts, choices: Choices) -> None:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
     if facts.service.has_data and facts.settings.address not in ("", settings.address):
         say(f"This member moves from {facts.settings.address} to {settings.address}.")
+    if settings.flags.is_on("follow-address") and not facts.host.network.interface_with(settings.address):
+        change = f"dqlite-py service set{settings.layout.option}"
+        warn(
+            f"this machine does not have the member's address {settings.address} now. If it has moved for good and "
+            f"the member does not follow, run `{change} --address ADDRESS`, and then `{change} --unset address`"
+        )
     if facts.service.has_data and facts.cluster.contact is Contact.UNREACHABLE and facts.request.flags.only("server"):
         warn(f"cannot reach {servers}, so this server's membership was not verified")
     for text in choices.translation.notes:
