@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from types import FunctionType
 from typing import Any
 
-from dqlite_py.cli.failures import log_task_failure
+from dqlite_py.cli.failures import describe_failure, log_task_failure
 from dqlite_py.cli.logs import STDERR, flush_logs, reopen_logs, set_up_logging
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
@@ -107,6 +107,7 @@ def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file:
         if reason is None:
             raise
         log.debug("stopped", exc_info=error)
+        SystemdNotifier(os.environ).notify_failure(describe_failure(reason))
         _exit_if_statement_runs(1, str(reason))
         if not flush_logs():
             raise SystemExit(EXIT_LOG_BLOCKED) from None  # printing the reason would block forever

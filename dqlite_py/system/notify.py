@@ -10,6 +10,8 @@ from collections.abc import Mapping
 
 log = logging.getLogger(__name__)
 
+FAILED_STATUS_PREFIX = "failed: "  # of the last status of a server that exits with an error
+
 
 class SystemdNotifier:
     """Sends notifications to the service manager at ``$NOTIFY_SOCKET``, if that variable is set."""
@@ -28,6 +30,11 @@ class SystemdNotifier:
     def is_enabled(self) -> bool:
         """Whether the service manager expects notifications."""
         return bool(self._address)
+
+    def notify_failure(self, reason: str) -> None:
+        """Leave the reason for an exit as the unit's status, which systemd keeps until the next start."""
+        line = " ".join(reason.split()).encode(errors="replace").decode()  # a path may not be UTF-8
+        self.notify(STATUS=FAILED_STATUS_PREFIX + line)
 
     def notify(self, **state: object) -> None:
         """Send state assignments such as ``READY=1`` to the service manager, without blocking.

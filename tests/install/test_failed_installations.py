@@ -60,3 +60,18 @@ def test_a_join_that_fails_after_the_member_has_started_is_withdrawn(tmp_path: P
         insert(first, 2)
         second.install_successfully(JOIN)
         assert rows(second) == [1, 2]
+
+
+@pytest.mark.long
+def test_a_rejected_join_reports_the_reason_of_the_cluster(tmp_path: Path) -> None:
+    with booted(3, tmp_path) as (first, second, third):
+        first.install_successfully(f"--cluster-init {TOKEN}")
+        second.link_program()
+        message = refusal(second, f"{INSTALL} {JOIN} --name n1")
+        assert "duplicate node name" in message
+        assert "retrying" not in message
+        second.install_successfully(JOIN)
+        third.install_successfully(JOIN)
+        second.lose_disk()
+        second.link_program()
+        assert "dqlite-py member remove" in refusal(second, f"{INSTALL} {JOIN}")

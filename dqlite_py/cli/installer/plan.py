@@ -33,7 +33,9 @@ from dqlite_py.cli.installer.steps import (
     warn,
     write,
 )
+from dqlite_py.cli.service_unit import systemctl
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.notify import FAILED_STATUS_PREFIX
 
 PACKAGE_READY_TIMEOUT_S: Final = 60.0  # a package manager must not wait for a quorum
 
@@ -172,10 +174,14 @@ def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
     except subprocess.TimeoutExpired:
         warn(f"{layout.unit} is not ready after {timeout_s:.0f} s, and keeps starting; it may be waiting for a quorum")
     except StartRefused:
-        raise StartRefused(
-            reason=f"{layout.unit} failed to start; see '{journal}' for the cause. While the unit is installed, "
-            "systemd keeps retrying"
-        ) from None
+        status = systemctl("show", "--property=StatusText", "--value", layout.unit).strip()
+        cause = f"; see '{journal}' for the cause"
+        if status.startswith(FAILED_STATUS_PREFIX):
+            cause = f": {status.removeprefix(FAILED_STATUS_PREFIX).rstrip('.')}. '{journal}' shows its log"
+        outlook = "While the unit is installed, systemd keeps retrying"
+        if layout.join_marker.exists():  # the join is withdrawn, which removes the unit
+            outlook = "Fix the cause, and repeat the command"
+        raise StartRefused(reason=f"{layout.unit} failed to start{cause}. {outlook}") from None
 
 
 def _remove_copies(settings: Settings) -> None:
