@@ -102,7 +102,7 @@ class LeaderWrites:
     _running: dict[tuple[str, str], dict[CpuDeadline, None]] = field(default_factory=dict)
 
     def submit(
-        self, request: pb.ExecuteRequest, caller: Caller | None, state: AuthState, *, is_forwarded: bool = False
+        self, request: pb.ExecuteRequest, caller: Caller | None, state: AuthState
     ) -> Promise[pb.ExecuteResponse]:
         """Authorize a request against the committed ``state``, and queue it.
 
@@ -116,7 +116,7 @@ class LeaderWrites:
         except Exception as error:
             _fail(response, error)
             return response
-        response.memory, response.abandon = write.command.memory, partial(self._abandon, write, is_forwarded)
+        response.memory, response.abandon = write.command.memory, partial(self._abandon, write)
         try:
             attempt = self._enqueue(write)
         except Exception as error:
@@ -183,13 +183,10 @@ class LeaderWrites:
             group.grant.close()
             self.liveness_poller.remove_waiter()
 
-    def _abandon(self, write: _Write, is_forwarded: bool) -> None:
+    def _abandon(self, write: _Write) -> None:
+        """Stop only this attempt. Attempts arrive in any order, so the client may wait for another with its key."""
         assert write.attempt is not None
         write.attempt.cancel()
-        # The client no longer waits for an earlier attempt either. After the release, this would stop a retry.
-        # A forwarded attempt also ends with its peer connection, while the client may wait for another attempt.
-        if not is_forwarded:
-            self.interrupt(*write.name)
         self._release(write)
 
     def _enqueue(self, write: _Write) -> Promise[SqlOutcome]:

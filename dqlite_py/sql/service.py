@@ -156,10 +156,6 @@ class SqlService:
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.write_cpu_s
             reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
-        except asyncio.CancelledError:
-            with suppress(errors.DqliteError):  # the statement's own time limit still applies
-                await self.interrupt(request.database, request.idempotency_key, caller)
-            raise
         except (StatementError, errors.RequestTooLarge) as error:
             return refusal_response(error)
         response = pb.ExecuteResponse.FromString(reply[APPLIED_INDEX_BYTES:])
@@ -176,8 +172,7 @@ class SqlService:
     async def _serve_execute(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)
         state = await self._auth_cache.committed_state()
-        request = pb.ExecuteRequest.FromString(data)
-        response = await self._writes.submit(request, unpack_caller(caller), state, is_forwarded=True)
+        response = await self._writes.submit(pb.ExecuteRequest.FromString(data), unpack_caller(caller), state)
         return encode_write_reply(self._replica, response)
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
