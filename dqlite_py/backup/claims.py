@@ -38,6 +38,24 @@ def is_claim_file(name: str) -> bool:
     return name.startswith(".") and name.endswith(_SUFFIX)
 
 
+class _ClaimExpiry:
+    """Tells the claim files of running servers from those of killed ones."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[tuple[str, int], float] = {}  # of the files in the last listing
+
+    async def remove_expired(self, files: Iterable[tuple[str, int]], now_s: float) -> list[str]:
+        """Delete the expired ones of newly listed ``files``, given by path and size. Return the other paths."""
+        self._first_seen_s = {file: self._first_seen_s.get(file, now_s) for file in files}
+        live = []
+        for (path, _), seen_s in self._first_seen_s.items():
+            if now_s - seen_s < CLAIM_EXPIRY_S:
+                live.append(path)
+            else:
+                await _remove(path)
+        return live
+
+
 class _ClaimFile:
     """A file whose changing size shows that its writer is running."""
 
@@ -95,7 +113,7 @@ class UploadClaim(_ClaimFile):
         self._suffix = f"+{quote(destination.member_name, safe='')}{_SUFFIX}"
         super().__init__(destination.location, f"{self._prefix}{member_id:x}{self._suffix}")
         self._now_s = now_s
-        self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
+        self._expiry = _ClaimExpiry()
 
     async def try_acquire(self, inventory: BackupInventory) -> bool:
         """Work towards the exclusive right to upload a snapshot; return whether it is now held.
@@ -118,19 +136,12 @@ class UploadClaim(_ClaimFile):
         return False
 
     async def _rivals(self, inventory: BackupInventory) -> list[str]:
-        now_s = self._now_s()
-        self._first_seen_s = {
-            (name, size): self._first_seen_s.get((name, size), now_s)
+        files = [
+            (os.path.join(self._place, name), size)
             for name, size in inventory.other_files
             if name.endswith(_SUFFIX if name.startswith(self._prefix) else self._suffix) and name != self._name
-        }
-        rivals = []
-        for (name, _), seen_s in self._first_seen_s.items():
-            if now_s - seen_s < CLAIM_EXPIRY_S:
-                rivals.append(name)
-            else:  # also that of an earlier timeline, which would delay every snapshot
-                await _remove(os.path.join(self._place, name))
-        return rivals
+        ]
+        return [os.path.basename(path) for path in await self._expiry.remove_expired(files, self._now_s())]
 
 
 class StopMarker(_ClaimFile):
@@ -150,7 +161,7 @@ class StopMarkerObserver:
     """Tells the markers of stopping servers from those of killed ones."""
 
     def __init__(self) -> None:
-        self._first_seen_s: dict[tuple[str, int], float] = {}  # of the markers in the last listings
+        self._expiry = _ClaimExpiry()
 
     async def live_markers(self, inventories: Iterable[BackupInventory], now_s: float) -> list[str]:
         """Return the paths of the markers in new listings, including unfinished ones. Expired markers are deleted."""
@@ -160,12 +171,7 @@ class StopMarkerObserver:
             for name, size in inventory.other_files
             if name.startswith(_STOP_PREFIX)
         ]
-        self._first_seen_s = {file: self._first_seen_s.get(file, now_s) for file in files}
-        live = [path for (path, _), seen_s in self._first_seen_s.items() if now_s - seen_s < CLAIM_EXPIRY_S]
-        if not live:
-            for path, _ in files:
-                await _remove(path)
-        return live
+        return await self._expiry.remove_expired(files, now_s)
 
 
 async def _remove(path: str) -> None:
