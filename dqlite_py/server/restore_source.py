@@ -21,7 +21,7 @@ def build_restore_source(config: ServerConfig, path: str) -> RestoreSource:
     unusable.
     """
     storage.require_usable_location(path)
-    if not os.path.dirname(path) and not os.path.exists(path):
+    if _is_name_in_destination(path):
         directory = config.snapshots.directory or f"{config.member.data_dir}-snapshots"
         named = os.path.join(directory, path)
         if s3.is_s3_url(named) or os.path.exists(named):
@@ -37,9 +37,13 @@ def build_restore_source(config: ServerConfig, path: str) -> RestoreSource:
 def restores_own_backups(config: ServerConfig) -> bool:
     """Return whether ``--restore`` names one of the server's backup destinations, or a snapshot in one."""
     path, backups = config.join.restore, config.snapshots
-    sources = path, os.path.dirname(path) or backups.directory
+    sources = path, backups.directory if _is_name_in_destination(path) else os.path.dirname(path)
     destinations = filter(None, (backups.directory, backups.mirror))
     return any(storage.is_same_location(source, one) for one in destinations for source in sources)
+
+
+def _is_name_in_destination(path: str) -> bool:
+    return not os.path.dirname(path) and not os.path.exists(path)
 
 
 def restore_identities(config: ServerConfig) -> AgeIdentities:

@@ -11,6 +11,7 @@ from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.server.restore_source import restores_own_backups
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually
@@ -43,6 +44,28 @@ def test_settings_that_contradict_the_flag_are_refused(flags: dict[str, str], re
     with pytest.raises(InvalidSetting) as raised:
         load({**SETTINGS, "snapshot-dir": str(tmp_path), **flags}, {}, {})
     assert raised.value.setting == refused
+
+
+@pytest.mark.parametrize(
+    ("source", "directory", "is_own"),
+    [
+        ("local.zip", "backups", False),
+        ("local.zip", ".", True),
+        ("saved.zip", "backups", True),
+        ("backups/saved.zip", "backups", True),
+        ("backups", "backups", True),
+        ("backups", "other", False),
+    ],
+)
+def test_a_bare_name_means_an_own_backup_unless_the_working_directory_has_it(
+    source: str, directory: str, is_own: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("backups").mkdir()
+    for name in ("local.zip", "backups/saved.zip"):
+        Path(name).touch()
+    flags = {"cluster-init": "true", "restore": source, "snapshot-dir": directory, "snapshot-schedule": "@daily"}
+    assert restores_own_backups(load(flags, {}, {})) == is_own
 
 
 def test_a_misspelled_variable_is_refused() -> None:
