@@ -107,6 +107,7 @@ class RestoreSource:
     target: RecoveryTarget | None = None  # None: the newest state that is not damaged
     identities: AgeIdentities = NO_IDENTITIES
     warn: Callable[[str], None] = log.warning
+    expects_stale: bool = False  # if set, a state that was saved without a quorum causes no warning
 
     @contextmanager
     def open_snapshot(self, scratch: str | None, tick: Tick = ignore_progress) -> Iterator[SnapshotFileReader]:
@@ -127,7 +128,7 @@ class RestoreSource:
 
     def warn_if_stale(self, origin: SnapshotOrigin) -> None:
         """Warn if a member without a quorum saved the state to restore."""
-        if origin.stale and not origin.stopped_member:
+        if origin.stale and not (origin.stopped_member or self.expects_stale):
             self.warn(
                 f"the state in {self.path} is stale: the member that saved it could not "
                 "confirm that it was up to date, so acknowledged writes may be missing"

@@ -34,6 +34,8 @@ class AutoRestore:
         locations = filter(None, (config.snapshots.directory, config.snapshots.mirror))
         self._listers = {one: BackupLister(one, self._identities) for one in locations}
         self._markers = StopMarkerObserver()
+        self._used_locations: list[str] = []  # those that are not empty
+        self._mirror_failure: SnapshotRefused | None = None  # why its listing is missing or incomplete
         self._warnings: set[str] = set()
 
     async def stage_newest(self, stage: Stage) -> StagedDatabases | None:
@@ -62,6 +64,10 @@ class AutoRestore:
             if not is_empty(inventory):
                 break
             storage.probe_destination(inventory.location)  # a missing directory, such as a share's, is listed as empty
+        used = [one for one in inventories if not is_empty(one)]
+        self._used_locations = [one.location for one in used]
+        for mirror in used[1:]:
+            self._mirror_failure = next((error for _, error in mirror.unreadable if storage.is_io_failure(error)), None)
         return find_newest(inventories, self._warn)
 
     async def _list_after_predecessors(self) -> list[BackupInventory]:
@@ -88,25 +94,47 @@ class AutoRestore:
                 if not is_optional:
                     raise
                 del self._listers[location]
+                self._mirror_failure = error
                 self._warn(f"restoring without the mirror {location}, which may have newer writes: {error.reason}")
         return inventories
 
     async def _stage_furthest(self, copies: Sequence[TimelineCopy], stage: Stage) -> StagedDatabases:
-        """Unpack the first copy, or the second if damage ends the first before it."""
-        sources = [
-            RestoreSource(one.location, RecoveryTarget(timeline=one.cluster_id), self._identities) for one in copies
-        ]
-        staged = await stage(sources[0])
-        if len(copies) > 1 and copies[1].last_index > staged.saved_index:
-            second = None
-            try:
-                second = await stage(sources[1])
-            except SnapshotRefused as error:
-                self._warn(error.reason)
-            staged = second if second and second.saved_index >= staged.saved_index else await stage(sources[0])
-        return replace(staged, auto_restore_index=max(copies[0].last_index, staged.saved_index))
+        """Unpack the first copy, or the second if damage ends the first before it.
+
+        Damaged entries are skipped only after every copy that may have them was read.
+        """
+        first, second = copies[0], copies[-1]
+        staged = await self._stage_copy(first, second, stage)
+        if second is not first and second.last_index > staged.saved_index:
+            other = await self._stage_copy(second, first, stage)
+            staged = other if other.saved_index >= staged.saved_index else await self._stage_copy(first, second, stage)
+        if staged.saved_index < first.last_index and self._mirror_failure is not None:
+            raise _unusable_copy("the mirror", self._mirror_failure, self._used_locations[0], first.cluster_id)
+        return replace(staged, auto_restore_index=max(first.last_index, staged.saved_index))
+
+    async def _stage_copy(self, copy: TimelineCopy, other: TimelineCopy, stage: Stage) -> StagedDatabases:
+        """Unpack ``copy``, or refuse and name an alternative. ``other`` is the same copy if there is only one."""
+        target = RecoveryTarget(timeline=copy.cluster_id)
+        try:
+            # The last server to stop has no quorum, and no confirmed backup reaches further than the chosen one.
+            return await stage(RestoreSource(copy.location, target, self._identities, expects_stale=True))
+        except SnapshotRefused as error:
+            if other is not copy and other.last_index:
+                raise _unusable_copy(copy.location, error, other.location, other.cluster_id) from error
+            if copy.location != self._used_locations[0]:
+                raise _unusable_copy(copy.location, error, self._used_locations[0]) from error
+            raise
 
     def _warn(self, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)
             log.warning(message)
+
+
+def _unusable_copy(location: str, error: SnapshotRefused, alternative: str, cluster_id: int = 0) -> SnapshotRefused:
+    timeline = f" --restore-timeline {cluster_id:x}" if cluster_id else ""
+    return SnapshotRefused(
+        reason=f"--auto-restore cannot restore {location}, which may have writes that {alternative} lacks: "
+        f"{error.reason.rstrip('.')}. Remove the cause and start again. If those backups are beyond repair, give up "
+        f"such writes: start a single server once with --restore {alternative}{timeline} instead of --auto-restore"
+    )
