@@ -163,6 +163,7 @@ class LogArchiver:
         # The shorter of two listings counts, because one may be slow for other reasons than its size.
         duration_s, self._listing_s = min(now_s - began_s, self._listing_s), now_s - began_s
         self._list_at_s = began_s + min(duration_s / _LISTING_SHARE, 60 + self._interval_s)
+        await self._destination.require_writable(listing.timeline)
         self._destination.record_newest_snapshot_stats(listing.timeline, self._replica.cluster_time().unix_s)
         if not await self._verify_same_history(listing):
             self._builder, self._list_at_s = None, 0.0

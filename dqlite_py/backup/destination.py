@@ -29,6 +29,13 @@ class BackupDestination:
     # If not 0, a snapshot at this index or a later one must replace changes that take too much space.
     early_base_index: int = 0
     update_recipients: Callable[[], Awaitable[None]] | None = None  # set if they are inherited
+    # Set for a mirror. It raises SnapshotRefused while the cluster's backups must not begin here.
+    check_new_timeline: Callable[[], Awaitable[None]] | None = None
+
+    async def require_writable(self, timeline: Timeline) -> None:
+        """Raise SnapshotRefused if the cluster, whose backups here are ``timeline``, must not add any yet."""
+        if self.check_new_timeline is not None and not (timeline.snapshots or timeline.segments):
+            await self.check_new_timeline()
 
     async def current_recipients(self) -> AgeRecipients:
         """Return the keys to encrypt the next file to. Raises SnapshotRefused if they are unknown."""

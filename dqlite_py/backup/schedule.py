@@ -36,6 +36,7 @@ from dqlite_py.system import audit
 MIN_BACKOFF_S: Final = 2.0
 MAX_BACKOFF_S: Final = 300.0
 CLOCK_POLL_INTERVAL_S: Final = 30.0  # the clock may be stepped while the scheduler waits
+_READ_ONLY_DENIALS: Final = 3  # in a row; new credentials or a share may be denied briefly
 _SKEW_S: Final = 2.0  # between the times at which members see the schedule as due
 
 log = logging.getLogger(__name__)
@@ -70,11 +71,11 @@ class SnapshotScheduler:
         self._next_s = 0.0  # when the schedule is due next
         self._due_s: float | None = None  # the scheduled time whose snapshot is still missing
         self._is_checked = False
-        self._failures_in_a_row = 0
+        self._failures_in_a_row = self._denials_in_a_row = 0
         self._needs_first_base = self._is_only_writer = self._has_saved_first_base = False
         self.has_responded = asyncio.Event()  # the destination was listed and probed
         self.has_failed = asyncio.Event()
-        self.is_denied = asyncio.Event()  # an attempt failed because the destination is read-only
+        self.is_denied = asyncio.Event()  # several attempts have shown that the destination is read-only
         # The first listing with the snapshot that this member has saved as the only writer.
         self.first_base_listing: BackupInventory | None = None
         self.has_snapshot = asyncio.Event()  # of this timeline, saved by any member
@@ -86,22 +87,21 @@ class SnapshotScheduler:
         """
         self._needs_first_base, self._is_only_writer = True, is_only_writer
 
-    async def save_unless_recoverable(self, index: int, *, stale: bool) -> None:
+    async def save_unless_recoverable(self, index: int, *, stale: bool) -> BackupInventory:
         """Save a base snapshot unless a restore already reaches ``index``. Call this after ``run`` has ended.
 
-        It waits for no claim, whose holder may be stopping too. Raises the errors of ``SnapshotSaver.save``.
+        Returns a listing from after the last upload. It waits for no claim, whose holder may be stopping too.
+        Raises the errors of ``SnapshotSaver.save``.
         """
         inventory, timeline = await self._list()
         if inventory.is_forked(timeline.cluster_id) or contradicts_log(timeline, self._replica):
             raise await self._destination.write_fork_marker(timeline.cluster_id)
         if timeline.recoverable_index() < index:
             await self._save_with_room(BASE_TRIGGER, inventory, stale=stale)
+            inventory, _ = await self._list()
             if not stale:  # pruning would wait for a quorum
-                await self._prune(await self.list_backups())
-
-    async def list_backups(self) -> BackupInventory:
-        """Return a new listing of the destination. Raises SnapshotRefused."""
-        return (await self._list())[0]
+                await self._prune(inventory)
+        return inventory
 
     async def run(self) -> None:
         """Run until cancelled. Failures are reported and retried, except for Fatal errors."""
@@ -116,19 +116,22 @@ class SnapshotScheduler:
             except Fatal:
                 raise
             except DqliteError as error:
-                self._report(error.reason if isinstance(error, SnapshotRefused) else str(error))
+                self._report(error)
                 if isinstance(error, SnapshotRefused):
-                    if storage.is_denied(error):
-                        self.is_denied.set()
                     await self._reclaimer.make_room_after(error, 0)  # even a claim file may not fit
                 delay_s = min(MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** min(self._failures_in_a_row - 1, 10))
                 await self._wait(self._clock.now_s() + delay_s)
             else:
-                self._due_s, self._failures_in_a_row = None, 0
+                self._due_s, self._failures_in_a_row, self._denials_in_a_row = None, 0, 0
                 self._health.snapshot_error, self._health.snapshot_due_unix_s = "", 0.0
                 await self._wait(None)
 
-    def _report(self, reason: str) -> None:
+    def _report(self, error: DqliteError) -> None:
+        reason = error.reason if isinstance(error, SnapshotRefused) else str(error)
+        is_denied = isinstance(error, SnapshotRefused) and storage.is_denied(error)
+        self._denials_in_a_row = self._denials_in_a_row + 1 if is_denied else 0
+        if self._denials_in_a_row >= _READ_ONLY_DENIALS:
+            self.is_denied.set()
         self._failures_in_a_row += 1
         self.has_failed.set()
         self._health.snapshot_failures += 1
@@ -218,6 +221,7 @@ class SnapshotScheduler:
     async def _list(self) -> tuple[BackupInventory, Timeline]:
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
         timeline = inventory.timeline(self._replica.cluster_id)
+        await self._destination.require_writable(timeline)
         self._destination.record_newest_snapshot_stats(timeline, self._now_s())
         if timeline.snapshots:
             if self._is_only_writer and self._has_saved_first_base:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from dqlite_py.backup import overlap
@@ -37,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 class BackupService:
-    """Owns the backup tasks. Destinations are independent: one that fails delays no other."""
+    """Owns the backup tasks. Once a timeline has begun in both destinations, neither delays the other."""
 
     def __init__(
         self,
@@ -85,6 +86,8 @@ class BackupService:
                 record.archived_unix_s = clock.wall_s()
                 archiver = LogArchiver(destination, replica, self._sampler, reclaimer, clock, self._retain_log)
                 self._archivers.append(archiver)
+        for mirror in destinations[1:]:
+            mirror.check_new_timeline = self._require_first_snapshot
         health.settings = config
         self._recipients = ClusterRecipients(replica, recipients, member.data_dir, destinations, health)
         if self._archivers:
@@ -115,6 +118,20 @@ class BackupService:
                 self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:
                 tasks.create_task(self._sampler.run())
+
+    async def _require_first_snapshot(self) -> None:
+        """Raise SnapshotRefused if ``--auto-restore`` restored this cluster, and the first destination lacks it.
+
+        It may be a drill on read-only backups, which the original's next restore would continue from the mirror.
+        """
+        if not self._replica.auto_restore_index:
+            return
+        first = self._schedulers[0]
+        await _wait_for_any(first.has_snapshot, first.has_failed, self._stopping)
+        if not first.has_snapshot.is_set():
+            raise SnapshotRefused(
+                reason=f"the mirror gets no backups until {self._places[0]} has a snapshot of this restored cluster"
+            )
 
     async def _check_for_overlap(self, inventory: BackupInventory) -> None:
         cluster_id = self._replica.cluster_id
@@ -161,15 +178,14 @@ class BackupService:
         holding = [asyncio.ensure_future(marker.hold_until(saved)) for marker in markers]
         try:
             await stop_serving()
-            await self._save_applied_writes()
-            for scheduler in self._schedulers:
-                overlap.require_no_rival(await scheduler.list_backups(), self._replica.cluster_id)
+            for inventory in await self._save_applied_writes():
+                overlap.require_no_rival(inventory, self._replica.cluster_id)
         finally:
             saved.set()
             for task in (await asyncio.wait(holding, timeout=CLAIM_EXPIRY_S))[1]:
                 task.cancel()
 
-    async def _save_applied_writes(self) -> None:
+    async def _save_applied_writes(self) -> list[BackupInventory]:
         if not await _wait_for_any(self._has_recipients, timeout_s=PROBE_TIMEOUT_S):
             raise SnapshotRefused(reason="the server had not finished loading its data")
         # After a crash, only a barrier reveals that the end of the log is committed.
@@ -189,12 +205,17 @@ class BackupService:
         for task in self._maintaining:
             task.cancel()
         await asyncio.wait(self._maintaining)
-        saving = (self._save_through(number, index, stale=not is_current) for number in range(len(self._places)))
-        if failures := [failure for failure in await asyncio.gather(*saving) if failure]:
+        save, numbers = partial(self._save_through, index=index, stale=not is_current), range(len(self._places))
+        if self._replica.auto_restore_index and not any(one.has_snapshot.is_set() for one in self._schedulers):
+            outcomes = [await save(number) for number in numbers]  # see ``_require_first_snapshot``
+        else:
+            outcomes = await asyncio.gather(*map(save, numbers))
+        if failures := [one for one in outcomes if isinstance(one, str)]:
             raise SnapshotRefused(reason="; ".join(failures))
+        return [one for one in outcomes if isinstance(one, BackupInventory)]
 
-    async def _save_through(self, number: int, index: int, *, stale: bool) -> str:
-        """Make one destination restorable through ``index``. Return why that failed, or an empty string."""
+    async def _save_through(self, number: int, index: int, *, stale: bool) -> BackupInventory | str:
+        """Make one destination restorable through ``index``. Return its listing after that, or why it failed."""
         location, failure = self._places[number], ""
         if archiving := [task for task, place in self._archiving.items() if place == location]:
             await asyncio.wait(archiving)
@@ -203,13 +224,11 @@ class BackupService:
             if self._archivers and self._archivers[number].archived_index < index:
                 await self._archivers[number].run(self._stopping)
             try:
-                await self._schedulers[number].save_unless_recoverable(index, stale=stale)
+                return await self._schedulers[number].save_unless_recoverable(index, stale=stale)
             except Fatal:
                 raise
             except DqliteError as error:
                 failure = f"{location}: {error}"
-            else:
-                return ""
         return failure
 
     async def flush(self, timeout_s: float) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -37,7 +38,7 @@ class FakeBackupMember:
     """The replica, the saver and the clock of member n1, which has applied ten empty entries."""
 
     cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)
-    leader_id = member_id
+    leader_id, auto_restore_index = member_id, 0
     db_size_bytes, databases = 0, SimpleNamespace(list_databases=list)
 
     def __init__(self, *failures: Exception) -> None:
@@ -68,7 +69,7 @@ class FakeBackupMember:
         return SpaceReport(1 << 40, 1 << 40, 1 << 40, self.applied_index)
 
     def members(self) -> list[Any]:
-        return [SimpleNamespace(name="n1", id=self.member_id)]
+        return [SimpleNamespace(name="n1", id=self.member_id, is_learner=False)]
 
     def register_call(self, _method: str, _handler: object) -> None:
         """No other member calls this one."""
@@ -85,25 +86,26 @@ class FakeBackupMember:
         if self._failures:
             raise self._failures.pop(0)
         self.saved.append(Path(path).name)
-        position = CLUSTER, self.applied_index, 1, self.now_s()
-        return write_empty_snapshot(path, SnapshotOrigin("", *position, stale=stale, trigger=trigger))
+        origin = SnapshotOrigin("", CLUSTER, self.applied_index, 1, self.now_s(), stale=stale, trigger=trigger)
+        origin = replace(origin, parent_cluster_id=self.branch_origin[0], branch_index=self.branch_origin[1])
+        return write_empty_snapshot(path, replace(origin, auto_restore_index=self.auto_restore_index))
 
     async def work(self, _health: BackupHealth) -> None:
         """Run beside the backup service. A subclass writes here."""
+
+    def backup_service(self, config: SnapshotConfig, health: BackupHealth, **options: bool) -> BackupService:
+        """Create this member's backup service on the running loop."""
+        member: Any = self
+        clock: Any = SimpleNamespace(now_s=asyncio.get_running_loop().time, wall_s=self.now_s)
+        own = MemberConfig(name="n1", data_dir=self.data_dir)
+        return BackupService(member, member, config, own, clock, health, **options)
 
     def run_backups(self, config: SnapshotConfig, duration_s: float) -> DestinationHealth:
         """Run the backup service from noon for a virtual duration, and return its health."""
         health = BackupHealth()
 
-        async def inline(work: Callable[[Any], Any], _stalled_s: float | None = None) -> Any:
-            return work(snapshot_file.ignore_progress)  # virtual time would not wait for a thread
-
         async def main() -> None:
-            member: Any = self
-            clock: Any = SimpleNamespace(now_s=asyncio.get_running_loop().time, wall_s=self.now_s)
-            service = BackupService(
-                member, member, config, MemberConfig(name="n1", data_dir=self.data_dir), clock, health
-            )
+            service = self.backup_service(config, health)
             running = asyncio.ensure_future(service.run())
             tasks = [running, asyncio.ensure_future(self.work(health))]
             await asyncio.wait([running], timeout=duration_s)
@@ -114,11 +116,20 @@ class FakeBackupMember:
                 if not task.cancelled():
                     task.result()
 
-        with pytest.MonkeyPatch.context() as patch:
-            for module in ("schedule", "claims", "archiver", "destination", "space"):
-                patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
-            run_virtual(main)
+        run_without_threads(main)
         return health.destinations[0]
+
+
+def run_without_threads(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run backup tasks on virtual time, which would not wait for a thread."""
+
+    async def inline(work: Callable[[Any], Any], _stalled_s: float | None = None) -> Any:
+        return work(snapshot_file.ignore_progress)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("schedule", "claims", "archiver", "destination", "space", "service"):
+            patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
+        run_virtual(main)
 
 
 def fail_first_listings(monkeypatch: pytest.MonkeyPatch, count: int) -> None:

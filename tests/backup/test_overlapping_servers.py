@@ -187,8 +187,8 @@ def test_the_mirror_is_restored_if_it_reaches_further(container, places, fault):
 
 
 @pytest.mark.process
-def test_a_server_starts_from_a_read_only_destination_and_reports_that_backups_fail(container, places):
-    server = container(backups := places[0], CHANGES)
+def test_a_drill_on_a_read_only_destination_reports_that_backups_fail_and_is_not_continued(container, places):
+    server = container(backups := places[0], CHANGES, f"--snapshot-mirror={places[1]}")
     bring_up(server)
     server.client.put(b"k", b"")
     stop_and_lose_data(server)
@@ -201,8 +201,13 @@ def test_a_server_starts_from_a_read_only_destination_and_reports_that_backups_f
         status = run([sys.executable, "-m", "dqlite_py", "status", f"--endpoints={server.address.client}"])
         assert status.returncode == 1
         assert "Permission denied" in str(status.stdout) + str(status.stderr)
+        server.client.put(b"k of the drill", b"")
+        assert server.terminate(WITHIN_S) == 1
     finally:
         backups.chmod(0o700)
+    shutil.rmtree(server.address.directory)
+    bring_up(server)
+    assert keys_of(server) == {b"k"}
 
 
 def replace_servers(create, location, outage, random):

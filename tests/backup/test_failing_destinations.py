@@ -1,0 +1,154 @@
+"""The start and the stop of an automatically restored server whose destinations fail, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from itertools import count
+
+import pytest
+
+from dqlite_py.backup import storage
+from dqlite_py.backup.health import BackupHealth
+from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.backup.manifest import SnapshotOrigin
+from dqlite_py.backup.storage import Overtaken, SnapshotRefused
+from dqlite_py.config import SnapshotConfig
+from dqlite_py.server.server import first_leaf_exception
+from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, run_without_threads, write_empty_snapshot
+
+PARENT, BRANCH_INDEX = 3, 5
+PLANS = pytest.mark.parametrize("interval_s", [0, 10], ids=["schedule", "changes"])
+
+
+class RestoredMember(FakeBackupMember):
+    branch_origin, auto_restore_index = (PARENT, BRANCH_INDEX), BRANCH_INDEX
+    awaits_snapshot, last_commit = False, (FakeBackupMember.applied_index, 1)
+
+    def __init__(self, directory):
+        super().__init__()
+        self.data_dir, self.first, self.mirror = str(directory), directory / "first", directory / "mirror"
+        for location in self.first, self.mirror:
+            location.mkdir()
+            save_parent(location, BRANCH_INDEX)
+
+    async def finish_writes(self, *_):
+        """All entries are applied and durable."""
+
+    wait_applied = wait_applied_and_durable = finish_writes
+
+    def serve_and_stop(self, interval_s=0, *, is_founding=True, on_serving=lambda: None):
+        config = SnapshotConfig(
+            schedule="0 0 1 1 *", directory=str(self.first), mirror=str(self.mirror), archive_interval_s=interval_s
+        )
+        self.health = BackupHealth()
+
+        async def main():
+            service = self.backup_service(config, self.health, auto_restores=True, is_founding=is_founding)
+            async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+                running = tasks.create_task(service.run())
+                await service.may_serve.wait()
+                on_serving()
+                await asyncio.sleep(30)
+                await service.save_everything(self.finish_writes)
+                running.cancel()
+
+        try:
+            run_without_threads(main)
+        except ExceptionGroup as group:
+            raise first_leaf_exception(group) from None
+
+
+def save_parent(location, index):
+    write_empty_snapshot(location / f"base-old-{index}.zip", SnapshotOrigin("", PARENT, index, 1, NOON_S - 60))
+
+
+def saved_index(location):
+    return BackupLister(str(location)).list().timeline(CLUSTER).recoverable_index()
+
+
+@pytest.fixture
+def member(tmp_path):
+    return RestoredMember(tmp_path)
+
+
+def deny_writes(monkeypatch, location, until_s=float("inf")):
+    open_writer = storage.open_atomic_writer
+
+    def open_unless_denied(path, *more):
+        if os.path.dirname(path) == str(location) and asyncio.get_running_loop().time() < until_s:
+            raise SnapshotRefused(reason=f"cannot write {path}") from OSError(errno.EROFS, "read-only")
+        return open_writer(path, *more)
+
+    monkeypatch.setattr(storage, "open_atomic_writer", open_unless_denied)
+    monkeypatch.setattr(storage, "probe_destination", lambda _: None)  # its thread has no virtual clock
+
+
+@PLANS
+def test_a_drill_leaves_no_backup_in_a_writable_mirror_even_after_a_restart(member, monkeypatch, interval_s):
+    deny_writes(monkeypatch, member.first)
+    before = set(member.mirror.iterdir())
+    for is_founding in True, False:
+        with pytest.raises(SnapshotRefused, match=str(member.first)):
+            member.serve_and_stop(interval_s, is_founding=is_founding)
+        assert set(member.mirror.iterdir()) == before
+        assert str(member.first) in member.health.destinations[1].snapshot_error
+
+
+@PLANS
+@pytest.mark.parametrize("until_s", [10, 37], ids=["while serving", "during the stop"])
+def test_the_mirror_follows_once_the_first_destination_accepts_writes(member, monkeypatch, interval_s, until_s):
+    deny_writes(monkeypatch, member.first, until_s)
+    member.serve_and_stop(interval_s)
+    assert saved_index(member.first) == saved_index(member.mirror) == member.applied_index
+
+
+@PLANS
+def test_a_server_that_restarts_without_its_first_destination_continues_its_mirror(member, interval_s):
+    member.serve_and_stop(interval_s)
+    member.first.rename(member.first.with_name("away"))
+    member.first.touch()
+    member.applied_index += 1
+    with pytest.raises(SnapshotRefused, match=str(member.first)):
+        member.serve_and_stop(interval_s, is_founding=False)
+    assert saved_index(member.mirror) == member.applied_index
+
+
+def test_a_brief_denial_does_not_let_clients_in_before_the_first_snapshot(member, monkeypatch):
+    deny_writes(monkeypatch, member.first, until_s=4)
+    indexes = []
+    member.serve_and_stop(on_serving=lambda: indexes.append(saved_index(member.first)))
+    assert indexes == [member.applied_index]
+
+
+@pytest.mark.parametrize("failing", range(6))
+def test_a_stop_survives_the_failure_of_any_one_listing(member, monkeypatch, failing):
+    list_files, numbers = storage.list_files, count()
+
+    def list_or_fail(location):
+        if next(numbers) == failing:
+            raise SnapshotRefused(reason="no response")
+        return list_files(location)
+
+    async def begin_stop():
+        member.applied_index += 1
+        monkeypatch.setattr(storage, "list_files", list_or_fail)
+
+    member.finish_writes = begin_stop
+    member.serve_and_stop()
+    monkeypatch.undo()
+    assert saved_index(member.first) == saved_index(member.mirror) == member.applied_index
+
+
+def test_a_starting_server_withdraws_if_its_predecessor_has_saved_more(member):
+    save_parent(member.first, BRANCH_INDEX + 1)
+    for is_founding in True, False:
+        with pytest.raises(Overtaken, match=f"delete {member.data_dir}"):
+            member.serve_and_stop(is_founding=is_founding, on_serving=pytest.fail)
+        assert saved_index(member.first) == saved_index(member.mirror) == 0
+
+
+def test_a_stop_reports_a_rival_that_only_the_mirror_has(member):
+    with pytest.raises(Overtaken, match=str(member.mirror)):
+        member.serve_and_stop(on_serving=lambda: save_parent(member.mirror, BRANCH_INDEX + 1))
