@@ -1,0 +1,1 @@
+"""Random sequences of what operators do, against the product's decision functions."""
