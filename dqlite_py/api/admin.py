@@ -16,6 +16,7 @@ from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.cluster.presence import PROCESS_ID
+from dqlite_py.cluster.rival_tracker import Conflict
 from dqlite_py.errors import NoLeader, ReadInterrupted, ReadOvertaken
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
@@ -52,6 +53,7 @@ class AdminHandlers:
     list_refused_joins: Callable[[], Iterable[pb.RefusedJoin]] = tuple
     would_auth_lock_out: Callable[[], bool] = lambda: False
     excluded_addresses: tuple[str, ...] = ()
+    list_conflicts: Callable[[], Iterable[Conflict]] = tuple
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -94,6 +96,7 @@ class AdminHandlers:
             process_id=PROCESS_ID,
             excluded_addresses=self.excluded_addresses,
             held_addresses=held,
+            conflicts=[pb.Conflict(**one._asdict()) for one in self.list_conflicts()],
             others=_peer_messages(replica),
             members=map(_listed_member, replica.members()),
             files=[

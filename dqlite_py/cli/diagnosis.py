@@ -34,13 +34,16 @@ from dqlite_py.status.faults import FROZEN_ADVICE
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     LATE_RESPONSE_REASON,
+    LOCAL_NETWORK_ADVICE,
     NO_CONNECTION_REASON,
     NO_RESPONSE_REASON,
     NO_SUCH_HOST_REASON,
+    NOT_ASKED_REASON,
     format_date,
 )
 from dqlite_py.status.problem import capitalize
 from dqlite_py.system.escaping import printable
+from dqlite_py.system.local_faults import why_cannot_ask
 from dqlite_py.system.tls.authority import UntrustedServer
 from dqlite_py.system.tls.contexts import client_context, describe_tls_error
 from dqlite_py.system.tls.der import CertificateInfo, read_certificate
@@ -181,6 +184,8 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     except socket.gaierror as error:
         return FailureDiagnosis(f"{NO_SUCH_HOST_REASON} ({error.strerror})")
     except OSError as error:
+        if fault := why_cannot_ask("" if target.is_unix else target.address.rpartition(":")[0].strip("[]"), error):
+            return FailureDiagnosis(f"{NOT_ASKED_REASON} ({fault})", LOCAL_NETWORK_ADVICE)
         return FailureDiagnosis(f"{NO_CONNECTION_REASON} ({error.strerror or 'timed out'})")
     try:
         has_tls = _speaks(replace(target, tls=None), PortProtocol.TLS)

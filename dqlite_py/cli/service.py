@@ -229,7 +229,14 @@ _IGNORE = click.option(
     "--cluster-reset-ignore",
     "cluster_reset_ignore",
     metavar="MEMBERS",
-    help="Names or IDs of lost members to skip in the safety check, because another program uses their peer address.",
+    help="Names or IDs of lost members that this machine cannot ask, or whose peer address another program uses.",
+)
+_REPLACE = click.option(
+    "--replace",
+    "--cluster-reset-replace",
+    "cluster_reset_replace",
+    metavar="CLUSTERS",
+    help="IDs of clusters that have taken this member's place. They stop, and their newer writes are given up.",
 )
 _TIMEOUT = click.option(
     "--timeout",
@@ -244,6 +251,7 @@ _TIMEOUT = click.option(
 
 @command.command()
 @_IGNORE
+@_REPLACE
 @_INSTANCE
 def reset(layout: Layout, **options: str | None) -> None:
     """Recover from quorum loss with this server's data.
@@ -274,6 +282,7 @@ def reset(layout: Layout, **options: str | None) -> None:
     help="Add N to the revision and compact the history, so that watchers relist. This is automatic for Kubernetes.",
 )
 @_IGNORE
+@_REPLACE
 @_TIMEOUT
 @_INSTANCE
 def restore(
@@ -316,9 +325,9 @@ def restore(
 @_TIMEOUT
 @_INSTANCE
 def rejoin(layout: Layout, server: str, timeout_s: float) -> None:
-    """Rejoin a cluster that was reset or restored.
+    """Join as a new member after a recovery, a removal or cloning.
 
-    Run as root, when `service restore` or `service reset` on another machine has printed this command.
+    Run as root, when `status`, or a recovery on another machine, has printed this command.
     It stops k3s and this member, waits for the recovered cluster, joins it as a new member, and starts
     k3s. The current data is moved to a before-... directory inside the data directory.
     """

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.layout import Layout, known_services, read_record
+from dqlite_py.cli.installer.layout import Layout, known_services
 from dqlite_py.cli.recovery.unfinished import unfinished_recovery
 from dqlite_py.errors import DqliteError
 from dqlite_py.status.findings import ClusterView, UnreachableServer
@@ -63,14 +63,9 @@ def _disk_fault(server: UnreachableServer, layout: Layout, directory: Path) -> U
 
 
 def _dismissal(server: UnreachableServer, layout: Layout, directory: Path) -> UnreachableServer | None:
-    from dqlite_py.cluster.dismissal import DISMISSAL_FILE
+    from dqlite_py.cli.installer.membership import recorded_dismissal
 
-    dismissal, identity = read_record(directory / DISMISSAL_FILE), read_record(directory / "identity.json")
-    if not dismissal or any(int(dismissal[key], 16) != int(identity[key], 16) for key in ("cluster_id", "member_id")):
+    if (dismissal := recorded_dismissal(directory)) is None:
         return None
-    return UnreachableServer(
-        server.target,
-        f"{layout.unit} does not start, because its member was removed from the cluster",
-        f"after a reset or a restore, run `dqlite-py service rejoin{layout.option} --server URL` with the URL of the "
-        f"recovered server. Otherwise, `journalctl -u {layout.name}` shows how to join again",
-    )
+    reason = f"{layout.unit} does not start, because {dismissal.problem}"
+    return UnreachableServer(server.target, reason, dismissal.remedy(layout.option))

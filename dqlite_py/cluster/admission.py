@@ -29,9 +29,9 @@ from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, derive
 from dqlite_py.cluster.presence import PROCESS_ID
 from dqlite_py.cluster.promotion import MIN_STABLE_S, has_ever_served_clients, ping_member
 from dqlite_py.cluster.refusals import RecentRefusals
+from dqlite_py.cluster.survey import SurveyResponder, serve_survey
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import join_pb2
-from dqlite_py.peers.frames import FrameError
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.replica.replica import Replica
@@ -432,7 +432,7 @@ def _pack_decision(member_id: int, members: list[list[Any]], refusal: str) -> by
 class PeerProbeService:
     """Serves requests on a member's peer port from servers that are not members yet.
 
-    Such a request (a peer probe) asks for a description of the cluster, or for admission.
+    Such a request (a peer probe) asks for a description of the cluster or for admission, or is a survey.
 
     Args:
         origin: how the cluster was created, if this member knows.
@@ -450,9 +450,11 @@ class PeerProbeService:
         *,
         by_certificate: bool,
         random_bytes: Callable[[int], bytes],
+        respond_to_survey: SurveyResponder | None = None,
     ) -> None:
         self._replica = replica
         self._joins = joins
+        self._respond_to_survey = respond_to_survey
         self._origin = origin
         self._random_bytes = random_bytes
         self._token = token
@@ -480,7 +482,7 @@ class PeerProbeService:
             case [str(kind), values] if kind == REPLACEMENT_REQUEST:
                 return await self._admit(self._joins.admit_as_replacement, BootstrapCandidate.from_list(values), token)
             case _:
-                raise FrameError("unknown request in a peer probe")
+                return await serve_survey(self._respond_to_survey, key, request)
 
     def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin

@@ -16,6 +16,7 @@ from typing import Any, Final
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE, PEER_PAIR, SERVER_PAIR, is_managed
 from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
+from dqlite_py.cluster.survey import PRESENCE_FIELD, SurveyResponder
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.replica.contract import Member
@@ -38,6 +39,7 @@ class RunningMemberInfo:
     member_id: int
     members: Callable[[], Sequence[Member]]
     authenticates_certificates: Callable[[], bool] | None = None  # None on a witness
+    respond_to_survey: SurveyResponder | None = None
 
 
 class EnrollmentService:
@@ -104,7 +106,8 @@ class EnrollmentService:
         if os.path.exists(f"{self._directory}/{CERTIFICATES_PENDING_FILE}"):
             raise StartRefused(reason="the server does not have the cluster's CA yet")
         if request["kind"] == enrollment.STATUS_REQUEST:
-            return self._status(token)
+            respond = self.member_info and PRESENCE_FIELD in request and self.member_info.respond_to_survey
+            return self._status(token) | ({PRESENCE_FIELD: respond(request[PRESENCE_FIELD])} if respond else {})
         if request["kind"] == enrollment.AUDIT_REQUEST:
             fields: dict[str, Any] = {name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]}
             self._audit.record(request["event"], is_change=True, **fields)

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py.cluster import enrollment, join_protocol
-from dqlite_py.cluster.ca_names import is_managed, is_managed_bundle, is_witness_certificate
+from dqlite_py.cluster.ca_names import is_managed, is_managed_bundle
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
@@ -247,29 +247,6 @@ async def fetch_challenge(url: str, token: ClusterToken, own: TlsFiles) -> join_
         raise StartRefused(reason=_describe_refusal(url, refusal)) from None
     except AuthenticationFailed as error:
         raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
-
-
-async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFiles) -> int:
-    """Return the cluster id of the first server at ``urls`` that responds, without joining it.
-
-    Raises StartRefused if none responds, or if it does not share the token.
-    """
-    if is_witness_certificate(own.certificate) and (status := await fetch_enrollment_status(urls, token)):
-        return int(status["cluster_id"])
-    failures = []
-    for url in urls:
-        try:
-            channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
-            return (await _challenge(channel, token, secrets.token_bytes(join_protocol.NONCE_BYTES))).cluster_id
-        except OSError as error:
-            failures.append(f"{url}: {describe_socket_error(error) or 'no response'}")
-        except GrpcError as refusal:
-            raise StartRefused(reason=_describe_refusal(url, refusal)) from None
-        except AuthenticationFailed as error:
-            raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
-    raise StartRefused(
-        reason=f"cannot reach the cluster ({'; '.join(failures)}); name a running server with --server URL"
-    )
 
 
 async def fetch_enrollment_status(

@@ -58,9 +58,8 @@ class Presence:
     client_urls: tuple[str, ...] = ()
     lineage: Lineage = field(default_factory=Lineage)
     parent_cluster_id: int = 0  # also set if the cluster was created from a backup
-    # The next three are empty until the member has replayed its log.
     member_ids: tuple[int, ...] = ()
-    voter_ids: tuple[int, ...] = ()
+    voter_ids: tuple[int, ...] = ()  # empty until the member has replayed its log
     removed_ids: tuple[int, ...] = ()
     has_leader: bool = False
     log_end: LogPosition = field(default_factory=LogPosition)

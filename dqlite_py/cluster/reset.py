@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.initial_state import load_origin, load_parsed_state_file, store_origin
+from dqlite_py.cluster.presence import LogPosition
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import MANIFEST_FILE, RESET_FILE, RESET_FLAG_FILE, DataDir, MemberIdentity
@@ -120,6 +121,16 @@ def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:
     storage, catalog = _open(datadir, disk)
     storage.close()
     return catalog.members
+
+
+def readable_log_end(datadir: DataDir, disk: Disk) -> LogPosition:
+    """Return the last entry of the log or, if the log is damaged, the entry at which it starts."""
+    manifest = load_manifest(datadir, disk)
+    try:
+        with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
+            return LogPosition(storage.term(storage.last_index()), storage.last_index())
+    except CorruptFile:
+        return LogPosition(manifest.term, manifest.index)
 
 
 def reset_to_single_member(datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]) -> None:

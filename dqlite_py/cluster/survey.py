@@ -17,10 +17,11 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
-from dqlite_py.cluster.peer_probe import derive_probe_key, send_probe
+from dqlite_py.cluster.peer_probe import ProbeKey, derive_probe_key, send_probe
 from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError
+from dqlite_py.peers.frames import FrameError
 from dqlite_py.peers.handshake import describe_peer_error
 from dqlite_py.seams import Network
 from dqlite_py.system.local_faults import resolve_in_background, why_cannot_ask
@@ -56,6 +57,31 @@ class Reply:
     def of(cls, url: str, presence: Presence, status: Mapping[str, Any] | None = None) -> Reply:
         """Return the reply of a process that has proven the token."""
         return cls(url, Outcome.PRESENT, presence, is_listening=True, status=status or {})
+
+
+def locate(member_id: int, listed: Sequence[Reply], looked_up: Sequence[Reply]) -> Reply:
+    """Return the reply that says most about a member, among those of its listed URLs and of its lookup URLs.
+
+    A host name may lead to any machine, so a lookup counts only if the member or a recovery command responds.
+    """
+    for reply in (*listed, *looked_up):
+        if reply.presence and (reply.presence.member_id == member_id or RECOVERY_FIELD in reply.status):
+            return reply
+    return max(listed, key=lambda one: (bool(one.presence), one.is_listening, one.outcome is Outcome.NO_ANSWER))
+
+
+SurveyResponder = Callable[[Any], dict[str, Any]]
+"""Returns a member's encoded presence, given that of the asker or None. Raises ValueError."""
+
+
+async def serve_survey(respond: SurveyResponder | None, _key: ProbeKey, request: list[Any]) -> list[Any]:
+    """Respond to an authenticated peer probe. Raises FrameError unless it is a valid survey."""
+    if respond is None or request[0] != SURVEY_REQUEST:
+        raise FrameError("unknown request in a peer probe")
+    try:
+        return [respond(request[1])]
+    except (IndexError, TypeError, ValueError) as error:
+        raise FrameError(f"invalid survey: {error}") from None
 
 
 Question = Callable[[Network, str, ClusterToken, Presence | None], Awaitable[Reply]]

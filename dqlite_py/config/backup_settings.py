@@ -14,6 +14,7 @@ RECOVERY_ONLY_FLAGS: Final = frozenset(
         "cluster-reset",
         "cluster-reset-restore-path",
         "cluster-reset-ignore",
+        "cluster-reset-replace",
         "restore",
         "bump-revision",
         "mark-compacted",
@@ -147,17 +148,23 @@ class ResetConfig:
         "cluster-reset-ignore",
         parsing.parse_names,
         "",
-        "Names or IDs of members that a reset treats as lost, although another program now listens at their "
-        "peer address.",
+        "Names or IDs of members that a reset treats as lost, although this machine has no network, or another "
+        "program now listens at their peer address.",
         placeholder="MEMBERS",
+    )
+    replaced_clusters: tuple[int, ...] = setting(
+        "cluster-reset-replace",
+        parsing.parse_hex_ids,
+        "",
+        "IDs of clusters that have taken this member's place, and that the reset stops in favour of its data.",
+        placeholder="CLUSTERS",
     )
 
     def __post_init__(self) -> None:
         if self.restore_path and not self.reset_and_exit:
             raise InvalidSetting(setting="cluster-reset-restore-path", reason="requires --cluster-reset")
-        if self.ignored_members and not (self.reset_and_exit or self.reset_and_serve):
-            raise InvalidSetting(
-                setting="cluster-reset-ignore", reason="requires --cluster-reset or --force-new-cluster"
-            )
+        if (self.ignored_members or self.replaced_clusters) and not (self.reset_and_exit or self.reset_and_serve):
+            name = "cluster-reset-ignore" if self.ignored_members else "cluster-reset-replace"
+            raise InvalidSetting(setting=name, reason="requires --cluster-reset or --force-new-cluster")
         if self.reset_and_exit and self.reset_and_serve:
             raise InvalidSetting(setting="cluster-reset", reason="cannot be combined with --force-new-cluster")

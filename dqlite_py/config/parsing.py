@@ -127,6 +127,14 @@ def parse_names(setting: str, value: Any) -> tuple[str, ...]:
     return tuple(parse_list(setting, value))
 
 
+def parse_hex_ids(setting: str, value: Any) -> tuple[int, ...]:
+    """Parse a list of cluster or member IDs."""
+    items = parse_list(setting, value)
+    if not all(re.fullmatch("[0-9a-fA-F]{1,16}", item) for item in items):
+        raise InvalidSetting(setting=setting, reason="must list hexadecimal IDs, as `dqlite-py status` prints them")
+    return tuple(int(item, 16) for item in items)
+
+
 def parse_ip_addresses(setting: str, value: Any) -> tuple[str, ...]:
     """Parse a list of IP addresses into their normal form. A prefix length is dropped."""
     try:

@@ -71,6 +71,7 @@ class PeerIdentity:
     leader_priority: int | None = None  # None for a witness
     lookup_urls: tuple[str, ...] = ()
     """URLs that outlast a change of address, at which other members can ask for the current ``peer_urls``."""
+    is_running: bool = False  # false for a command that only borrows the identity of its stopped member
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +85,7 @@ class PeerInfo:
     sql_extensions: Mapping[str, str] = field(default_factory=dict)  # versions by name
     leader_priority: int | None = None  # None for a witness
     lookup_urls: tuple[str, ...] = ()
+    settles_twins: bool = False  # it is a running member of 0.6.0 or later, which stops if it is a clone
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,7 @@ class HandshakeResult:
 
     peer_info: PeerInfo
     is_dialer_removed: bool
+    twin_urls: tuple[str, ...] | None = None  # set if the acceptor keeps another process with the dialer's id instead
 
 
 @dataclass(slots=True)
@@ -151,7 +152,9 @@ class Handshaker:
         match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["welcome", *more]:
                 extensions = _extensions(more)
-                return HandshakeResult(_peer_info(version, extensions), extensions.get("removed") is True)
+                twin = extensions.get("twin")
+                twin_urls = tuple(filter(_is_dialable, twin)) if isinstance(twin, list) else None
+                return HandshakeResult(_peer_info(version, extensions), extensions.get("removed") is True, twin_urls)
             case _:
                 raise FrameError("unexpected frame at the end of the handshake")
 
@@ -244,6 +247,12 @@ class Handshaker:
         self.send_welcome(stream, is_removed=True)
         await _wait_for_close(stream)
 
+    async def send_twin_notice(self, stream: Stream, twin: PeerInfo) -> None:
+        """Notify the dialer that another process is connected with its member id, and wait for it to disconnect."""
+        urls = [*twin.peer_urls[:1], *twin.lookup_urls]
+        stream.write(encode_frame(["welcome", self._own_extensions() | {"twin": urls}]))
+        await _wait_for_close(stream)
+
     def _hello_frame(self, to_id: int, epoch: ConnectionEpoch, address: str) -> bytes:
         own = self.identity
         fields: list[Any] = [
@@ -270,6 +279,7 @@ class Handshaker:
         versions = {"product": own.product_version, "sqlite": own.sqlite_version}
         fields = {**versions, "peer_urls": urls, "priority": own.leader_priority}
         fields |= {"lookup_urls": list(own.lookup_urls)} if own.lookup_urls else {}
+        fields |= {"settles_twins": True} if own.is_running else {}
         return fields | ({"sql_extensions": dict(own.sql_extensions)} if own.sql_extensions else {})
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
@@ -378,7 +388,8 @@ def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
             priority = value if isinstance(value := extensions.get("priority"), int) else None
             sqlite, lookups = str(extensions.get("sqlite", "")), extensions.get("lookup_urls")
             lookup_urls = tuple(filter(_is_dialable, lookups)) if isinstance(lookups, list) else ()
-            return PeerInfo(version, product, dialled, sqlite, versions, priority, lookup_urls)
+            settles_twins = extensions.get("settles_twins") is True
+            return PeerInfo(version, product, dialled, sqlite, versions, priority, lookup_urls, settles_twins)
         case _:
             return PeerInfo(version)
 

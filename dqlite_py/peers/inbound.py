@@ -36,6 +36,7 @@ from dqlite_py.seams import Stream, delay_to_next_multiple
 _KEEPALIVE_FRAME = encode_frame([FrameKind.REPLY.value, 0, b""])
 _REPLY_OVERHEAD_BYTES = 32
 _ROUNDS_UNTIL_KEEPALIVE = 2  # normally each round has one ping and one pong
+_SILENT_ROUNDS_OF_LIVE_PEER = 2
 MAX_REPLACED_INCARNATIONS = 8  # remembered per member
 
 SpawnTask = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -48,6 +49,7 @@ class InboundConnection:
     def __init__(self, env: TransportEnv, hello: Hello, stream: Stream, spawn: SpawnTask) -> None:
         self.member_id = hello.from_id
         self.epoch = hello.epoch
+        self.peer_info = hello.peer_info
         self.dialed_address = hello.dialed_address
         self._own_id = hello.to_id
         self._stream = stream
@@ -74,6 +76,17 @@ class InboundConnection:
         # Their caller can no longer cancel them, and each may hold a database's write lock for minutes.
         for call_id in list(self._bulk_tasks):
             self._cancel_bulk_call(call_id)
+
+    def is_twin_of(self, hello: Hello, stream: Stream) -> bool:
+        """Return whether a new dialer with this member id is elsewhere, while this connection's process seems alive.
+
+        A restart in the same place replaces the connection at once, and so does any older release.
+        """
+        old, new = self.peer_info, hello.peer_info
+        old_host, new_host = (one.peer_address().rpartition(":")[0] for one in (self._stream, stream))
+        is_elsewhere = (old_host, old.peer_urls, old.lookup_urls) != (new_host, new.peer_urls, new.lookup_urls)
+        is_other = old.settles_twins and new.settles_twins and hello.epoch.incarnation != self.epoch.incarnation
+        return is_other and is_elsewhere and self._silent_rounds <= _SILENT_ROUNDS_OF_LIVE_PEER
 
     def send(self, message: Message) -> bool:
         """Queue a Raft message for the dialer; return False if it has to be dropped."""
@@ -219,7 +232,7 @@ class InboundConnection:
 
 
 class InboundRegistry:
-    """Authenticates inbound peer connections, and keeps the newest one of each member."""
+    """Authenticates inbound peer connections, and keeps the newest one of each member, unless it is a clone's."""
 
     def __init__(self, env: TransportEnv, admitted: Callable[[int, PeerInfo], None]) -> None:
         self.probe_handler: PeerProbeHandler | None = None
@@ -310,7 +323,11 @@ class InboundRegistry:
 
     async def _serve_member(self, hello: Hello, stream: Stream, spawn: SpawnTask) -> None:
         member_id = hello.from_id
-        if member_id in self._live:
+        if live := self._live.get(member_id):
+            if live.is_twin_of(hello, stream):
+                self._rejected(stream, f"member {member_id:x} is already connected from elsewhere; this may be a clone")
+                await self._handshaker.send_twin_notice(stream, live.peer_info)
+                return
             self._counters.connections_replaced += 1
             self._report_duplicate_member(hello, stream)
             self.disconnect(member_id)
@@ -336,7 +353,8 @@ class InboundRegistry:
         report them once.
 
         The sign is that a process reconnects after another process with the same member id replaced
-        its connection. After an ordinary restart, the old process never returns.
+        its connection. After an ordinary restart, the old process never returns. Only older releases,
+        and clones with the same address, get this far.
         """
         newer = hello.epoch.incarnation
         older = self._live[hello.from_id].epoch.incarnation

@@ -164,6 +164,7 @@ class OutboundPeer:
         on_handshake: Callable[[int, PeerInfo], None],
     ) -> None:
         self.member_id = member_id
+        self.twin_urls: tuple[str, ...] = ()  # of the process that the peer preferred at the last handshake
         self.wall_clock = PeerClockEstimate()
         self._listed_addresses = tuple(addresses)
         self._fallback_addresses: tuple[str, ...] = ()
@@ -362,6 +363,9 @@ class OutboundPeer:
             if result.is_dialer_removed:
                 self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("the peer reports that this member has been removed")
+            self.twin_urls = result.twin_urls or ()
+            if result.twin_urls is not None:
+                raise ConnectionError("another server is connected to it as this member; one of the two is a clone")
             self._on_handshake(self.member_id, result.peer_info)
         except BaseException:
             stream.close()

@@ -60,7 +60,7 @@ class PeerTransport:
         listen_addresses: Sequence[str] = (),
     ) -> None:
         assert len(secret) >= MIN_SECRET_BYTES, "the cluster secret is too short"
-        self._identity = identity
+        self.identity = identity = replace(identity, is_running=True)  # ``advertise`` replaces it
         self._listen_addresses = [peer_url_to_address(address) for address in listen_addresses]
         self._incarnation = random.randbytes(INCARNATION_BYTES)
         self.counters = TransportCounters()  # since the process started
@@ -108,7 +108,7 @@ class PeerTransport:
         wanted = {
             member_id: [peer_url_to_address(url) for url in urls]
             for member_id, urls in peers.items()
-            if member_id != self._identity.member_id
+            if member_id != self.identity.member_id
         }
         for member_id in [known for known in self._peers if known not in wanted]:
             del self._peers[member_id]
@@ -145,18 +145,18 @@ class PeerTransport:
 
         After a change, the transport reconnects to all peers, because only a handshake carries the URLs.
         """
-        identity = replace(self._identity, peer_urls=peer_urls, lookup_urls=lookup_urls)
-        if identity == self._identity:
+        identity = replace(self.identity, peer_urls=peer_urls, lookup_urls=lookup_urls)
+        if identity == self.identity:
             return False
-        self._identity = self._env.handshaker.identity = identity
+        self.identity = self._env.handshaker.identity = identity
         for peer in self._peers.values():
             peer.reconnect()
         return True
 
     def advertised_urls(self, member_id: int) -> tuple[str, ...]:
         """Return the peer URLs that this member or a connected peer advertises; empty for any other member."""
-        if member_id == self._identity.member_id:
-            return self._identity.peer_urls
+        if member_id == self.identity.member_id:
+            return self.identity.peer_urls
         return self._peer_infos[member_id].peer_urls if member_id in self.connected_peers() else ()
 
     async def look_up(self, member_id: int, lookup_urls: Sequence[str]) -> None:
@@ -191,6 +191,10 @@ class PeerTransport:
     def connected_peers(self) -> frozenset[int]:
         """Return the ids of the peers to which the outbound connection is established."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.connected)
+
+    def twin_urls(self) -> list[str]:
+        """Return the URLs of other processes with this member's id, in whose favour peers refuse this one."""
+        return [url for peer in self._peers.values() for url in peer.twin_urls]
 
     def listening_peers(self) -> frozenset[int]:
         """Return the ids of the peers whose port accepts connections, even if handshakes fail."""

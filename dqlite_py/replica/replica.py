@@ -72,6 +72,7 @@ class Replica:
         self.too_old_members = components.transport.too_old_peers
         self.why_not_ready = components.peer_view.why_not_ready
         self.advice_after_move = components.unreachable_peers.advice_after_move
+        self.dismiss = components.state_changes.self_removed.set  # ends ``wait_removed``
         self.abort = components.tasks.abort
         self.differing_replicas: set[int] = set()  # maintained by the corruption check
         self._applied = components.applied

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 
 from dqlite_py.backup.side_effects import describe_reset, external_access_of_stopped_member
 from dqlite_py.cluster import reset as resets
+from dqlite_py.cluster.dismissal import load_dismissal
+from dqlite_py.cluster.presence import LogPosition
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig
-from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Disk
 from dqlite_py.server.log_mtime import preserve_log_mtime
-from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
+from dqlite_py.server.reset_safety import MemberProbeResult, ProbeOutcome, reset_refusal_reason
+from dqlite_py.server.reset_survey import ResetSurvey
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.system import audit
-from dqlite_py.system.network import TcpNetwork
 
 
 def _report_lines(
@@ -88,51 +88,30 @@ async def reset_if_safe(
     """
     with preserve_log_mtime(datadir.raft_path) as written_s:
         survivor = resets.read_surviving_member_state(datadir, disk)
-    if all(member.is_learner for member in survivor.other_members):
+    if all(member.is_learner for member in survivor.other_members) and not (
+        config.reset.replaced_clusters or load_dismissal(datadir)
+    ):
         raise StartRefused(
             reason=f"{survivor.identity.name} is already the only voter of its cluster, so no reset is needed; "
             "start it as usual"
         )
-    probes = await probe_other_members(config, datadir, survivor.other_members, token, security)
+    survey = ResetSurvey(config, datadir, survivor.members, token, security)
+    probes = await survey.probe_members()
     if objection := reset_refusal_reason(survivor, probes):
         raise StartRefused(reason=objection)
     with preserve_log_mtime(datadir.raft_path):
         access = external_access_of_stopped_member(datadir, disk)
+    survey.store_lineage(LogPosition(survivor.last_term, survivor.last_index))
     resets.reset_to_single_member(datadir, disk, secrets.token_bytes)
     assert datadir.identity is not None
     audit.log_event("cluster.reset", cluster=f"{datadir.identity.cluster_id:x}")
-    return [*_report_lines(survivor, written_s, datadir.identity.cluster_id, probes), *describe_reset(access)]
+    report = _report_lines(survivor, written_s, datadir.identity.cluster_id, probes)
+    return [*report, *describe_replaced(config), *describe_reset(access)]
 
 
-async def probe_other_members(
-    config: ServerConfig, datadir: DataDir, others: Sequence[Member], token: ClusterToken, security: ServerTls
-) -> list[MemberProbeResult]:
-    """Try to connect to the other members, and return for each whether it is still running.
-
-    An address may accept the connection but fail the handshake. That normally counts as a sign of a
-    running member. For the members listed in ``--cluster-reset-ignore``, it counts as unreachable
-    instead. Raises InvalidSetting if that flag lists an unknown member.
-    """
-    assert datadir.identity is not None
-    ids = {key: member.id for member in others for key in (member.name, f"{member.id:x}")}
-    if unknown := [name for name in config.reset.ignored_members if name not in ids]:
-        raise InvalidSetting(
-            setting="cluster-reset-ignore",
-            reason=f"{unknown[0]} is not the name or ID of another member of this cluster",
-        )
-    ignored = {ids[name] for name in config.reset.ignored_members}
-    own_problems = "".join(
-        f", and this server's {dated.path} {trouble}"
-        for dated, trouble in security.renewal.expiry_monitor.problems()
-        if dated.port == "peer"
-    )
-
-    def adjusted(probe: MemberProbeResult) -> MemberProbeResult:
-        if probe.state is not ProbeOutcome.UNIDENTIFIED:
-            return probe
-        if probe.member.id in ignored:
-            return replace(probe, state=ProbeOutcome.UNREACHABLE, error=f"ignored: {probe.error}")
-        return replace(probe, error=probe.error + own_problems)
-
-    prober = MemberProber(datadir.identity, token, TcpNetwork(security.peer_tls))
-    return list(map(adjusted, await prober.probe_all(others, dict(config.join.initial_cluster))))
+def describe_replaced(config: ServerConfig) -> list[str]:
+    """Return a paragraph for each cluster that ``--cluster-reset-replace`` gives up."""
+    return [
+        f"The members of cluster {one:x} stop when they meet this server. Their newer writes stay only on their disks."
+        for one in config.reset.replaced_clusters
+    ]

@@ -1,45 +1,30 @@
-"""The safety checks before a cluster is reset to one member or rolled back to a backup.
+"""The decision whether a cluster may be reset to one member or rolled back to a backup. This module is pure.
 
-The checks probe whether the other members are still running. A member counts as lost only if
-nothing accepts a TCP connection at any of its peer URLs. If a connection is accepted but the TLS or
-peer handshake fails, a process is running there, possibly in a healthy cluster.
+A member counts as lost only if this machine could ask, and nothing accepts a TCP connection at any of its
+peer URLs. If a connection is accepted but the TLS or peer handshake fails, a process is running there,
+possibly in a healthy cluster.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+import shlex
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum
-from random import SystemRandom
-from typing import Final
 
+from dqlite_py.cluster.dismissal import Dismissal, rejoin_command
+from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.reset import SurvivingMember
-from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import DqliteError, PeerTooOld
-from dqlite_py.journal.datadir import MemberIdentity
-from dqlite_py.peers.contract import PeerIdentity, TransportLimits
-from dqlite_py.peers.frames import FrameKind, decode_error, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
-from dqlite_py.peers.outbound import peer_url_to_address
-from dqlite_py.replica.consensus import log_extent
+from dqlite_py.cluster.rivalry import Relation, relation
+from dqlite_py.cluster.survey import Outcome, Reply
 from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
-from dqlite_py.seams import Network, Stream
-from dqlite_py.system.network import split_scheme
-
-# Long enough for a lost SYN to be retransmitted twice, after 1 s and after 3 s.
-PROBE_TIMEOUT_S: Final = 4.0
-_CALL_ID: Final = 1
 
 
 class ProbeOutcome(Enum):
-    """The outcome of an attempt to connect to another member.
+    """The outcome of an attempt to connect to another member."""
 
-    Higher values are stronger evidence that the member is running. If a member has several URLs,
-    the highest outcome counts.
-    """
-
+    NOT_ASKED = -1  # the attempt did not leave this machine
     UNREACHABLE = 0  # nothing accepts connections
     UNIDENTIFIED = 1  # a process accepts connections, but the handshake fails
     RUNNING = 2  # the member has proven its identity
@@ -67,78 +52,61 @@ def member_label(member: Member) -> str:
     return f"{member.name or 'unnamed member'} ({member.id:x})"
 
 
-class MemberProber:
-    """Checks whether other members are running, by connecting to their peer ports.
+def first_result(member: Member, reply: Reply, replaced_ids: Collection[int]) -> MemberProbeResult:
+    """Return what a survey says about a member. Only a handshake can turn UNIDENTIFIED into RUNNING."""
+    if reply.presence and reply.presence.cluster_id in replaced_ids:
+        return MemberProbeResult(member, reply.url, ProbeOutcome.UNREACHABLE, "its cluster is replaced")
+    state = ProbeOutcome.NOT_ASKED if reply.outcome is Outcome.NOT_ASKED else ProbeOutcome.UNREACHABLE
+    return MemberProbeResult(
+        member, reply.url, ProbeOutcome.UNIDENTIFIED if reply.is_listening else state, reply.detail
+    )
 
-    The prober authenticates as the local member, which is stopped, using that member's id and the
-    cluster token.
+
+def as_ignored(probe: MemberProbeResult) -> MemberProbeResult:
+    """Return the result for a member that the operator has declared lost. Proof of its life still counts."""
+    if probe.state not in (ProbeOutcome.UNIDENTIFIED, ProbeOutcome.NOT_ASKED):
+        return probe
+    return replace(probe, state=ProbeOutcome.UNREACHABLE, error=f"ignored: {probe.error}")
+
+
+def successor_refusal_reason(
+    own: Presence, dismissal: Dismissal | None, found: Sequence[Presence], replaced_ids: Collection[int]
+) -> str:
+    """Return why a member whose place another has taken must not be reset or rolled back, or "".
+
+    ``found`` are the processes that have responded, and ``replaced_ids`` the clusters that the operator gives up.
     """
-
-    def __init__(self, identity: MemberIdentity, token: ClusterToken, network: Network) -> None:
-        self._network = network
-        self._random = SystemRandom()
-        self._handshaker = Handshaker(
-            PeerIdentity(identity.cluster_id, identity.member_id),
-            token.key,
-            self._random,
-            TransportLimits().max_handshake_frame_bytes,
-            b"" if token.former is None else token.former.key,
-        )
-
-    async def probe_all(
-        self, members: Iterable[Member], more_urls: Mapping[str, Sequence[str]]
-    ) -> list[MemberProbeResult]:
-        """Try to connect to all ``members`` concurrently, and return one result for each.
-
-        Each member is tried at its recorded peer URLs, and at any further URLs that ``more_urls``
-        lists under its name.
-        """
-
-        async def probe(member: Member) -> MemberProbeResult:
-            urls = dict.fromkeys((*member.peer_urls, *more_urls.get(member.name, ())))
-            results = await asyncio.gather(*(self._probe_url(member, url) for url in urls))
-            return max(results, key=lambda result: (result.state.value, result.log_extent is not None))
-
-        return list(await asyncio.gather(*map(probe, members)))
-
-    async def _probe_url(self, member: Member, url: str) -> MemberProbeResult:
-        address = peer_url_to_address(url)
-        try:
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                # Plain TCP first, so that no TLS problem on either side can hide a listener.
-                (await self._network.connect(split_scheme(address)[1])).close()
-        except OSError as error:
-            return MemberProbeResult(member, url, ProbeOutcome.UNREACHABLE, describe_peer_error(error))
-        state = ProbeOutcome.UNIDENTIFIED
-        try:
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                stream = await self._network.connect(address)
-                try:
-                    epoch = ConnectionEpoch(self._random.randbytes(INCARNATION_BYTES), 1)
-                    if (await self._handshaker.initiate(stream, member.id, epoch)).is_dialer_removed:
-                        return MemberProbeResult(member, url, ProbeOutcome.REPORTS_REMOVAL)
-                    state = ProbeOutcome.RUNNING
-                    return MemberProbeResult(member, url, state, log_extent=await _request_extent(stream))
-                finally:
-                    stream.close()
-        except PeerTooOld as error:  # the member has proven its identity
-            return MemberProbeResult(member, url, ProbeOutcome.RUNNING, error.detail)
-        except (OSError, DqliteError) as error:
-            return MemberProbeResult(member, url, state, describe_peer_error(error))
+    kinds = (Relation.SUCCESSOR, Relation.TWIN, Relation.REMOVER)
+    running = [one for one in found if not one.is_dismissed and relation(own, one) in kinds]
+    urls = {dismissal.successor_id: dismissal.successor_url} if dismissal and dismissal.successor_id else {}
+    urls |= {one.cluster_id: next(iter(one.client_urls), "") for one in running}
+    related = {one.cluster_id for one in found if relation(own, one) is not Relation.NONE}
+    for cluster_id in replaced_ids:
+        if cluster_id not in {*urls, *related} and not own.lineage.branch_from(cluster_id):
+            return f"cluster {cluster_id:x} has not taken this member's place, so it cannot be replaced; check the ID"
+    for cluster_id, url in urls.items():
+        if cluster_id not in replaced_ids:
+            ids = ",".join(f"{one:x}" for one in urls)
+            return (
+                f"this server is no longer a member: cluster {cluster_id:x} has gone on without it, and this command "
+                f"would create a second one. To join it, run {rejoin_command(url)} or, without the service, move the "
+                f"data directory away. If it is lost, or to stop it and give up its newer writes, add --replace {ids} "
+                f"(for `dqlite-py server`, --cluster-reset-replace)"
+            )
+    return ""
 
 
-async def _request_extent(stream: Stream) -> LogIndexRange:
-    """Ask a peer for the index and term at which its Raft log starts and ends."""
-    stream.write(encode_frame([FrameKind.CALL.value, _CALL_ID, log_extent.LOG_EXTENT_CALL, b""]))
-    while True:  # other frames may come first; the caller bounds the time
-        match decode_frame_body(await read_frame_body(stream, TransportLimits().max_frame_bytes)):
-            case [FrameKind.REPLY, int(call_id), bytes(response)] if call_id == _CALL_ID:
-                return log_extent.decode(response)
-            case [FrameKind.FAILURE, _, error]:
-                raise decode_error(error)
+def _not_asked(probes: Sequence[MemberProbeResult]) -> str:
+    if not (unknown := [probe for probe in probes if probe.state is ProbeOutcome.NOT_ASKED]):
+        return ""
+    names = shlex.quote(",".join(probe.member.name or f"{probe.member.id:x}" for probe in unknown))
+    return (
+        f"this machine could not ask {', '.join(probe.label for probe in unknown)}: {unknown[0].error}. They may be "
+        "running with newer writes, and would stop when the network returns. Repair the network. If you have verified "
+        f"that they are lost or stopped, add --ignore {names} (for `dqlite-py server`, --cluster-reset-ignore)"
+    )
 
 
-# --- the decision ---------------------------------------------------------------------------------
 def rollback_refusal_reason(probes: Sequence[MemberProbeResult]) -> str:
     """Return why the cluster must not be rolled back to a backup now, or an empty string if no
     other member is running.
@@ -146,10 +114,10 @@ def rollback_refusal_reason(probes: Sequence[MemberProbeResult]) -> str:
     alive = [
         f"{probe.label} at {probe.url}" + (f" ({probe.error})" if probe.error else "")
         for probe in probes
-        if probe.state is not ProbeOutcome.UNREACHABLE
+        if probe.state not in (ProbeOutcome.UNREACHABLE, ProbeOutcome.NOT_ASKED)
     ]
     if not alive:
-        return ""
+        return _not_asked(probes)
     return (
         f"other members still accept connections: {', '.join(alive)}. They could continue as a "
         "second cluster. Stop every other server and witness, then repeat this command"
@@ -176,7 +144,7 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
         return _logs_unknown(without_extent)
     voters = {member.id for member in survivor.members if not member.is_learner}
     present = voters & {survivor.identity.member_id, *(probe.member.id for probe in running)}
-    has_majority = len(present) > len(voters) // 2
+    has_majority = len(present) > len(voters) // 2 and present != {survivor.identity.member_id}
     servers = [probe for probe in running if not probe.member.is_witness]
     server_logs = [survivor.log_extent, *(probe.log_extent for probe in servers if probe.log_extent is not None)]
     witness = next((probe for probe in running if probe.member.is_witness), None)
@@ -187,7 +155,7 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
             return _only_witness_has_more(survivor, witness, witness.log_extent)
     if has_majority:
         return _majority_running_message(running, len(voters))
-    return _better_survivor(survivor, servers)
+    return _better_survivor(survivor, servers) or _not_asked(probes)
 
 
 def _can_catch_up(server: LogIndexRange, witness: LogIndexRange) -> bool:

@@ -27,8 +27,9 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.seams import Disk
 from dqlite_py.server.log_mtime import preserve_log_mtime
-from dqlite_py.server.reset_command import format_utc, probe_other_members
+from dqlite_py.server.reset_command import describe_replaced, format_utc
 from dqlite_py.server.reset_safety import member_label, rollback_refusal_reason
+from dqlite_py.server.reset_survey import ResetSurvey
 from dqlite_py.server.restore_source import build_restore_source
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.system import audit
@@ -51,10 +52,10 @@ async def roll_back_to_backup(
     backup = build_restore_source(config, config.reset.restore_path)
     members = last_known_members(datadir, disk)
     others = [member for member in members if member.id != datadir.identity.member_id]
+    survey = ResetSurvey(config, datadir, members, token, security)
 
     async def require_others_stopped() -> None:
-        probes = await probe_other_members(config, datadir, others, token, security)
-        if objection := rollback_refusal_reason(probes):
+        if objection := rollback_refusal_reason(await survey.probe_members()):
             raise StartRefused(reason=objection)
 
     await require_others_stopped()
@@ -71,10 +72,12 @@ async def roll_back_to_backup(
         saved_name, cluster_id = _unused_name(datadir, disk), state.identity.cluster_id
         with preserve_log_mtime(datadir.raft_path):
             replaced = external_access_of_stopped_member(datadir, disk)
+            survey.store_lineage(resets.readable_log_end(datadir, disk))
         report = [
             *_describe_data(backup.path, archive.manifest, staged),
             *staged.report_lines(replaced),
             *_describe_cluster(datadir, cluster_id, others, saved_name),
+            *describe_replaced(config),
         ]
         rollback.record_restore_decision(datadir, InPlaceRestoreRecord(cluster_id, saved_name, request, report))
     audit.log_event("cluster.restore", cluster=f"{cluster_id:x}")

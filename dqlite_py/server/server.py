@@ -16,7 +16,7 @@ from typing import Any
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.dismissal import is_dismissed, record_dismissal
+from dqlite_py.cluster.dismissal import Dismissal, load_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
@@ -31,8 +31,10 @@ from dqlite_py.seams import Disk
 from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.extension_files import load_extensions
 from dqlite_py.server.final_backup import FinalBackup
+from dqlite_py.server.known_places import member_surveyor, stored_link_interface
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.ports import ServerPorts
+from dqlite_py.server.rival_watch import RivalWatch, report_dismissal
 from dqlite_py.server.root_user import ensure_authentication
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.startup import MemberStartupResult, open_or_join_cluster
@@ -61,7 +63,14 @@ REMOVED_DATA_SUFFIX = ".removed"
 
 
 class MemberRemoved(StartRefused):
-    """The server has stopped, because its member was removed from the cluster."""
+    """The server has stopped, because its member was removed from the cluster, or is a clone."""
+
+
+@dataclass(eq=False)
+class _Dismissed(Exception):
+    """Ends the server's tasks, after which the dismissal is reported."""
+
+    dismissal: Dismissal
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +127,13 @@ async def _build_and_run(
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     network = TcpNetwork(membership.tls.peer_tls, reuse_port=config.serving.reuse_port)
     seams = ReplicaSeams(SystemClock(), workers, disk, network, SystemRandom())
+    network.link_interface = stored_link_interface(membership.datadir.path)
+    surveyor = member_surveyor(membership.token, membership.tls, network)
     machine = EtcdStateMachine()
     limits = _replica_limits(config, host.direct_readers)
     try:
-        if is_dismissed(membership.datadir):
-            raise _removed_error(config)
+        if dismissal := load_dismissal(membership.datadir):
+            raise _Dismissed(dismissal)
         settings = _replica_settings(config, membership, limits, extensions)
         with preserve_log_mtime(membership.datadir.raft_path):
             parts = await assemble_replica(membership.datadir, machine, seams, settings)
@@ -131,37 +142,38 @@ async def _build_and_run(
             parts.transport.accept_former_secret(membership.token.former.key)
         replica = Replica(parts)
         extensions.mismatches = replica.sql_extension_mismatches
-        services = ServerServices(config, membership, replica, machine, seams, limits)
+        follower = AddressFollower(config.member, disk, membership.tls, network, replica.peer_url_publisher)
+        await follower.start()
+        former = membership.former_cluster_ids
+        rivals = RivalWatch(config, membership.datadir, parts.peer_view, surveyor, lambda: follower.client_urls, former)
+        services = ServerServices(config, membership, replica, machine, seams, limits, rivals)
         if extensions.installed:
             services.background_tasks.append(partial(log_mismatches, replica))
-        _serve_enrollment(config, membership, replica, machine)
+        _serve_enrollment(config, membership, replica, machine, rivals)
         ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         recorder = FormerClusterRecorder(config, disk, replica)
         parts.peer_events.on_members_changed.append(recorder.members_changed.set)
-        follower = AddressFollower(config.member, disk, membership.tls, network, replica.peer_url_publisher)
-        await follower.start()
-        server = Server(
-            config, membership, replica, services, ports, host, recorder, follower, parts.storage.resume_preallocation
-        )
+        on_started = parts.storage.resume_preallocation
+        server = Server(config, membership, replica, services, ports, host, recorder, follower, rivals, on_started)
         return await server.run(stop)
-    except MemberRemoved:
-        if config.join.auto_rejoin:
+    except _Dismissed as stopped:
+        dismissal = await report_dismissal(membership.datadir, surveyor, stopped.dismissal)
+        if config.join.auto_rejoin and not dismissal.is_clone:  # a clone would ask to replace its original
             raise StartRefused(reason=_set_data_aside(membership.datadir.path, disk)) from None
-        record_dismissal(membership.datadir)
-        raise
+        raise _removed_error(config, dismissal) from None
     finally:
         workers.close()
         await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         membership.datadir.close()
 
 
-def _removed_error(config: ServerConfig) -> MemberRemoved:
+def _removed_error(config: ServerConfig, dismissal: Dismissal) -> MemberRemoved:
     how = "with --server and --token, and without --cluster-init" if may_create_cluster_alone(config) else "again"
+    cause = "this server does not run" if dismissal.is_clone else MEMBER_REMOVED_MESSAGE
+    cause += f", because {dismissal.problem}" if dismissal.successor_id else ""
     return MemberRemoved(
-        reason=f"{MEMBER_REMOVED_MESSAGE}; after a reset or a rollback, an installed service needs `dqlite-py service "
-        "rejoin --server URL`. Otherwise, to let this server join again as a new member, move "
-        f'{config.member.data_dir} away and start it {how}. To undo a mistaken reset, see "Wrong orders and returning '
-        'machines" in docs/disaster-recovery.md'
+        reason=f"{cause}. With an installed service: {dismissal.remedy()}. Otherwise, to let this server join again as "
+        f"a new member, move {config.member.data_dir} away and start it {how} (see docs/conflicts.md)"
     )
 
 
@@ -184,12 +196,18 @@ def _set_data_aside(directory: str, disk: Disk) -> str:
 
 
 def _serve_enrollment(
-    config: ServerConfig, membership: MemberStartupResult, replica: Replica, machine: EtcdStateMachine
+    config: ServerConfig,
+    membership: MemberStartupResult,
+    replica: Replica,
+    machine: EtcdStateMachine,
+    rivals: RivalWatch,
 ) -> None:
     def authenticates_certificates() -> bool:
         return config.security.client.client_cert_auth and not machine.auth.is_auth_disabled
 
-    view = RunningMemberInfo(replica.cluster_id, replica.member_id, replica.members, authenticates_certificates)
+    view = RunningMemberInfo(
+        replica.cluster_id, replica.member_id, replica.members, authenticates_certificates, rivals.respond
+    )
     membership.tls.serve_enrollment(membership.token, view)
 
 
@@ -244,6 +262,7 @@ class Server:
     host: HostProgram
     recorder: FormerClusterRecorder
     follower: AddressFollower
+    rivals: RivalWatch
     on_started: Callable[[], None]  # called once a leader has accepted this member, and it has caught up
 
     async def run(self, stop: asyncio.Event) -> int:
@@ -258,6 +277,7 @@ class Server:
                     tasks.create_task(self.ports.run_sampler()),
                     tasks.create_task(self.recorder.run()),
                     tasks.create_task(self.follower.run()),
+                    tasks.create_task(self.rivals.run(self.replica.dismiss)),
                 ]
                 self._watch_task = tasks.create_task(self.services.watch_hub.run())
                 main = tasks.create_task(self._serve(stop, listening, tasks))
@@ -305,7 +325,7 @@ class Server:
                 await self.recorder.record(is_removed=True)
             await self._shut_down(is_removed=removed.done())
             if removed.done():
-                raise _removed_error(self.config)
+                raise _Dismissed(self.rivals.dismissal())
             return 0
         finally:
             for future in waiting:
@@ -341,6 +361,7 @@ class Server:
     async def _prepare_for_clients(self) -> None:
         """Wait until the data is loaded and restorable, and ``--root-password-file`` has enabled authentication."""
         await self.replica.wait_ready()
+        await self.rivals.has_looked.wait()
         self.ports.health_pages.startup_wait = FIRST_BACKUP_WAIT
         await self.services.wait_for_first_backup()
         self.ports.health_pages.startup_wait = ""

@@ -56,6 +56,7 @@ from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
+from dqlite_py.server.rival_watch import RivalWatch
 from dqlite_py.server.startup import MemberStartupResult
 from dqlite_py.sql.data_age import DataAge
 from dqlite_py.sql.keyspace import KeyspaceTables
@@ -88,7 +89,9 @@ class ServerServices:
         machine: EtcdStateMachine,
         world: ReplicaSeams,
         limits: ReplicaLimits,
+        rivals: RivalWatch | None = None,
     ) -> None:
+        self._rivals = rivals
         self._config = config
         self._replica = replica
         self._machine = machine
@@ -237,6 +240,7 @@ class ServerServices:
             membership.origin,
             by_certificate=has_mutual_peer_tls(config.security.peer, config.member.listen_peer_urls),
             random_bytes=random_bytes,
+            respond_to_survey=self._rivals.respond if self._rivals else None,
         )
         self._routes += [*cluster.routes(replica, self._headers), *join.join_routes(joins)]
         promoter = LearnerPromoter(replica, would_stop_writes=replica.would_stop_writes)
@@ -291,6 +295,7 @@ class ServerServices:
             self._joins.refusals.current,
             lambda: self.auth_service.would_lock_out,
             own.excluded_addresses,
+            self._rivals.conflicts if self._rivals else tuple,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

@@ -10,14 +10,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.cluster.dismissal import is_dismissed, record_dismissal
+from dqlite_py.cluster.dismissal import Dismissal, load_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
+from dqlite_py.cluster.peer_probe import derive_probe_key, serve_probe
+from dqlite_py.cluster.survey import serve_survey
 from dqlite_py.cluster.token_rotation import load_member_token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
@@ -28,6 +33,8 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
 from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.datadir_kind import require_datadir_kind
+from dqlite_py.server.known_places import member_surveyor
+from dqlite_py.server.rival_watch import RivalWatch, report_dismissal
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
 from dqlite_py.system.clock import SystemClock
@@ -59,29 +66,32 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     try:
         require_datadir_kind(datadir, witness=True)
-        if is_dismissed(datadir):
-            raise _removed_error(config)
-        security = load_server_tls(config, datadir, disk)
+        security, token = load_server_tls(config, datadir, disk), load_member_token(datadir)
         network = TcpNetwork(security.peer_tls, reuse_port=config.serving.reuse_port)
         outside = WitnessSeams(SystemClock(), workers, disk, network, SystemRandom())
-        witness = await _open(config, datadir, outside, security)
-        try:
-            follower = AddressFollower(config.member, disk, security, network, witness.peer_url_publisher)
-            await follower.start()
-            return await _serve(config, security, witness, follower, stop, ready)
-        finally:
-            if witness.removed.is_set():
-                record_dismissal(datadir)
-            await witness.close()
+        surveyor = member_surveyor(token, security, network)
+        if (dismissal := load_dismissal(datadir)) is None:
+            witness = await _open(config, datadir, outside, token)
+            try:
+                follower = AddressFollower(config.member, disk, security, network, witness.peer_url_publisher)
+                await follower.start()
+                rivals = RivalWatch(config, datadir, witness.peer_view, surveyor)
+                _serve_surveys(witness, rivals, security, token)
+                await _serve(config, security, witness, follower, rivals, stop, ready)
+                if not witness.removed.is_set():
+                    return 0
+                dismissal = rivals.dismissal()
+            finally:
+                await witness.close()
+        raise _removed_error(config, await report_dismissal(datadir, surveyor, dismissal))
     finally:
         workers.close()
         await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         datadir.close()
 
 
-async def _open(config: ServerConfig, datadir: DataDir, outside: WitnessSeams, security: ServerTls) -> Witness:
+async def _open(config: ServerConfig, datadir: DataDir, outside: WitnessSeams, token: ClusterToken) -> Witness:
     raft, urls = config.raft, config.member.advertise_peer_urls
-    token = load_member_token(datadir)
     limits = LogStorageLimits(cache_bytes=LOG_CACHE_BYTES, zeroing_step_bytes=PREALLOCATION_STEP_BYTES)
     settings = WitnessSettings(
         secret=token.key,
@@ -113,9 +123,15 @@ async def _open(config: ServerConfig, datadir: DataDir, outside: WitnessSeams, s
         witness.transport.accept_former_secret(token.former.key)
         audit.log_event("token.rotate")
     witness.calls.register(PING_PEER_CALL, _handle_ping)
-    view = RunningMemberInfo(witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members)
-    security.serve_enrollment(token, view)
     return witness
+
+
+def _serve_surveys(witness: Witness, rivals: RivalWatch, security: ServerTls, token: ClusterToken) -> None:
+    view, keys = witness.peer_view, [*map(derive_probe_key, token.accepted_tokens)]
+    info = RunningMemberInfo(witness.cluster_id, witness.member_id, lambda: view.catalog.members, None, rivals.respond)
+    security.serve_enrollment(token, info)
+    handler = partial(serve_survey, rivals.respond)
+    witness.transport.set_probe_handler(partial(serve_probe, keys=keys, random_bytes=os.urandom, handler=handler))
 
 
 async def _handle_ping(_payload: bytes) -> bytes:
@@ -128,9 +144,10 @@ async def _serve(
     security: ServerTls,
     witness: Witness,
     follower: AddressFollower,
+    rivals: RivalWatch,
     stop: asyncio.Event,
     ready: Callable[[], None],
-) -> int:
+) -> None:
     try:
         async with asyncio.TaskGroup() as tasks:
             listening = asyncio.Event()
@@ -138,6 +155,7 @@ async def _serve(
                 tasks.create_task(witness.run(listening.set)),
                 tasks.create_task(security.renewal.run()),
                 tasks.create_task(follower.run()),
+                tasks.create_task(rivals.run(witness.removed.set)),
                 tasks.create_task(_become_ready(witness, ready)),
                 tasks.create_task(WitnessHealthServer(witness).serve(config, security)),
             ]
@@ -152,14 +170,12 @@ async def _serve(
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         raise error from None
-    if witness.removed.is_set():
-        raise _removed_error(config)
-    return 0
 
 
-def _removed_error(config: ServerConfig) -> StartRefused:
+def _removed_error(config: ServerConfig, dismissal: Dismissal) -> StartRefused:
+    cause = f"does not run, because {dismissal.problem}" if dismissal.is_clone else "has been removed from the cluster"
     return StartRefused(
-        reason="this witness has been removed from the cluster; to let it join again, move "
+        reason=f"this witness {cause}; to let it join again, move "
         f"{config.member.data_dir} away and start it with --server and --token"
     )
 

@@ -24,10 +24,12 @@ from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     LATE_RESPONSE_REASON,
+    LOCAL_NETWORK_ADVICE,
     NO_CONNECTION_REASON,
     NO_PEER_RESPONSE_REASON,
     NO_RESPONSE_REASON,
     NO_SUCH_HOST_REASON,
+    NOT_ASKED_REASON,
     PEER_UNREACHABLE_REASON,
     format_date,
     format_quantity,
@@ -199,7 +201,7 @@ class ClusterView:
 
     def why_unreachable(self, member: rpc_pb2.Member) -> UnreachableServer | None:
         """Return why a member did not respond, or None if it responded or was not queried."""
-        places = client_addresses(member)
+        places = () if self.report_of(member.ID) else client_addresses(member)
         return next((failure for failure in self.unreachable if str(failure.target) in places), None)
 
 
@@ -320,6 +322,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
         return  # lag is meaningless if the logs may have diverged
     # Each of these causes the symptoms of the next, whose remedies would then be misleading.
     yield from list(_too_old(now)) or list(_leadership(now, now_s)) or _cut_off_from_leader(now)
+    yield from _conflicts(now)
     yield from _faults(now)
     yield from _alarms(now)
     yield from _low_disks(now)
@@ -337,7 +340,9 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
 def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Finding:
     address, reason, remedy = str(failure.target), failure.reason, failure.remedy
     is_transient = False
-    member = next((record for record in now.members if address in client_addresses(record)), None)
+    # After a move, a running member may have the address of one that is down.
+    owners = (record for record in now.members if address in client_addresses(record))
+    member = min(owners, key=lambda record: now.report_of(record.ID) is not None, default=None)
     if member is None:
         return Finding(f"cannot query {address}: {reason}", remedy, Severity.CRITICAL)
     if now.is_too_old(member.ID):
@@ -348,6 +353,8 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
         reason += ", although other members are connected to it"
         remedy = f"unless it is still starting, {ADVERTISE_ADVICE}"
         is_transient = True  # it may have just stopped, and its peers have not noticed yet
+    elif remedy == ADVERTISE_ADVICE and not now.is_connected(member.ID):
+        remedy = _remedy_with_removal(f"start it or, if it is running, {remedy}", now, member)
     elif failure.is_hanging:
         remedy = faults.FROZEN_ADVICE
         if not now.is_connected(member.ID):
@@ -519,6 +526,17 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
         )
 
 
+def _conflicts(now: ClusterView) -> Iterator[Finding]:
+    """Yield a finding for each clone or other cluster of the same origin that a member has met."""
+    reported = sorted(
+        (one for report in now.reports for one in report.description.conflicts), key=lambda one: -one.is_stale
+    )
+    for one in {one.problem: one for one in reported}.values():
+        severity = Severity.WARNING if one.is_stale else Severity.CRITICAL
+        problem, remedy = printable(one.problem), printable(one.remedy)
+        yield Finding(problem, remedy, severity, is_about_other_member=True, is_advisory=one.is_stale)
+
+
 def _too_old(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding if some members refuse others, because those run a release that is too old."""
     if member_ids := [one.ID for one in now.members if now.is_too_old(one.ID)]:
@@ -594,6 +612,8 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
     files = (file for report in now.reports for file in report.description.files)
     if any(file.port == "peer" and file.ends_s < now_s for file in files):
         return "renew the expired peer certificate, which prevents the members from connecting"
+    if any(failure.reason.startswith(NOT_ASKED_REASON) for failure in now.unreachable):
+        return f"{LOCAL_NETWORK_ADVICE}. Do not reset the cluster, because the other members may be running"
     for member in missing:
         failure = now.why_unreachable(member)
         if now.is_connected(member.ID) or not (failure is None or failure.may_be_permanently_down):

@@ -7,6 +7,8 @@ from typing import Final
 
 CONNECTION_REFUSED_REASON: Final = "connection refused"
 NO_CONNECTION_REASON: Final = "connection attempt failed"
+NOT_ASKED_REASON: Final = "this machine could not ask"
+LOCAL_NETWORK_ADVICE: Final = "repair the network of this machine"
 NO_RESPONSE_REASON: Final = "the server accepts connections but does not respond"
 LATE_RESPONSE_REASON: Final = "the server did not respond in time"
 NO_PEER_RESPONSE_REASON: Final = "no response on the peer connection"

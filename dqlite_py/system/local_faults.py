@@ -29,7 +29,7 @@ def why_cannot_ask(host: str, error: OSError) -> str:
     """Return why a connection that failed with ``error`` never left this machine; "" if it may have. Blocks briefly."""
     if error.errno in _LOCAL_ERRORS:
         return os.strerror(error.errno)
-    if isinstance(error, ConnectionError) or host == "localhost":
+    if isinstance(error, ConnectionError) or host in ("", "localhost"):
         return ""
     is_routed = is_ip_address(host) and not ip_address(host).is_link_local
     try:

@@ -6,14 +6,19 @@ import socket
 
 import pytest
 
-from dqlite_py.cli.recovery.announcements import announcement_in, announcing, query
+from dqlite_py.cli.recovery.announcements import announcement_in, announcing
 from dqlite_py.cli.recovery.decisions import Announcement, Operation
 from dqlite_py.cluster import enrollment
+from dqlite_py.cluster.machine_survey import survey_with_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 
 TOKEN = ClusterToken.parse("the-token-of-the-cluster")
 RESTORE = Announcement(Operation.RESTORE, 4096)
+
+
+def query(url: str, token: ClusterToken):
+    return survey_with_token([url], token)[0].status
 
 
 def test_only_a_recovery_command_with_the_token_receives_an_announcement() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.main import main
-from dqlite_py.cluster.dismissal import record_dismissal
+from dqlite_py.cluster.dismissal import Dismissal, record_dismissal
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.system.disk import OsDisk
 
@@ -34,7 +34,7 @@ def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
         Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
         data.store_identity(MemberIdentity(1, 2, "n1"))
         assert "service rejoin" not in advice(address)
-        record_dismissal(data)
+        record_dismissal(data, Dismissal())
         assert "service rejoin" in advice(address)
         assert "service rejoin" not in advice(f"127.0.0.1:{other.getsockname()[1]}")
         data.store_identity(MemberIdentity(3, 2, "n1"))  # a reset of this member supersedes the record

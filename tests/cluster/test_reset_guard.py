@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
+from dqlite_py.cluster import survey
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
-from dqlite_py.server import reset_safety
-from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
+from dqlite_py.server.reset_safety import MemberProbeResult, ProbeOutcome, first_result, reset_refusal_reason
 from dqlite_py.system.network import TcpNetwork
 from harness.processes import Cluster
 from harness.recovery import reset
@@ -33,6 +33,7 @@ def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberP
     ("members", "probe", "expected"),
     [
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNREACHABLE), ""),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.NOT_ASKED, "no link"), "add --ignore n2"),
         (SERVERS, running(SERVERS[1], 50), ""),
         (SERVERS, running(SERVERS[1], 90, term=1), ""),
         (SERVERS, running(SERVERS[1], 51), "Stop n2 and run --cluster-reset there"),
@@ -55,14 +56,14 @@ def test_the_refusal_names_the_step_that_applies(
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_a_port_that_accepts_connections_counts_as_alive(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reset_safety, "PROBE_TIMEOUT_S", 0.5)
-    prober = MemberProber(OWN, ClusterToken.parse("secret"), TcpNetwork())
+    monkeypatch.setattr(survey, "RESPONSE_TIMEOUT_S", 0.2)
+    surveyor = survey.Surveyor(TcpNetwork(), ClusterToken.parse("secret"), [survey.ask_before_tls, survey.ask_as_peer])
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
-        member = replace(SERVERS[1], peer_urls=(f"{scheme}://127.0.0.1:{port.getsockname()[1]}",))
-        assert asyncio.run(prober.probe_all([member], {}))[0].state is ProbeOutcome.UNREACHABLE
+        url = f"{scheme}://127.0.0.1:{port.getsockname()[1]}"
+        assert first_result(SERVERS[1], asyncio.run(surveyor.ask(url)), ()).state is ProbeOutcome.UNREACHABLE
         port.listen()
-        assert asyncio.run(prober.probe_all([member], {}))[0].state is ProbeOutcome.UNIDENTIFIED
+        assert first_result(SERVERS[1], asyncio.run(surveyor.ask(url)), ()).state is ProbeOutcome.UNIDENTIFIED
 
 
 @pytest.mark.long

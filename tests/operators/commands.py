@@ -5,14 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from types import SimpleNamespace
 
 from dqlite_py.cli.installer import departure
 from dqlite_py.cli.recovery import procedures
-from dqlite_py.cli.recovery.decisions import Announcement, Observation, Operation, OwnState, Peer, Progress
+from dqlite_py.cli.recovery.decisions import (
+    Announcement,
+    Observation,
+    Operation,
+    OwnState,
+    Peer,
+    Progress,
+    require_free_place,
+)
 from dqlite_py.cluster.admission import RejectJoin, decide_admission
 from dqlite_py.cluster.join_protocol import JoinRequest
-from dqlite_py.cluster.presence import LogPosition
+from dqlite_py.cluster.presence import Lineage, LogPosition
 from dqlite_py.errors import StartRefused
 from tests.operators import product
 from tests.operators.site import NO_LINK, Data, Log, Machine, Site
@@ -66,6 +75,7 @@ def _create(site: Site, own: Machine, options: dict[str, str]) -> None:
             raise StartRefused(reason="a cluster runs where the backup's servers were")
         data.log = backup.log.then(members=(member,), removed=())
         data.parent_cluster_id, data.left_behind = backup.cluster_id, frozenset(urls)
+        data.lineage = Lineage(urls=urls)
     own.data = data
     advance(site, 1)
 
@@ -108,7 +118,8 @@ def _uninstall(site: Site, own: Machine) -> None:
         up = {key for one in servers for key in (one.data.member_id, *site.peers(one))}
         listed = newest.data.log.members if newest else ()
         members = tuple(departure.Member(one.id, one.name, is_up=one.id in up) for one in listed)
-        if product.decide_departure(site, own, members).removals and newest.leader:
+        urls = [listed.client_urls[0] for one in servers if (listed := one.data.log.member(data.member_id))]
+        if product.decide_departure(site, own, members, urls).removals and newest.leader:
             hit = [one for one in site.group(newest.leader) if one.data.member_id == data.member_id]
             assert hit in ([], [own]), "rule 3: an uninstallation removed another machine from its cluster"
             _remove(site, newest.leader, data.member_id)
@@ -138,10 +149,15 @@ class _Recovery:
             return
 
         def observe() -> Observation:
-            return product.observe_server(site, own, self.options["--server"])
+            return product.observe_server(site, own, self.state(), self.options["--server"])
 
         server = site.dial(own, self.options["--server"])
-        procedures.rejoin(self, SimpleNamespace(observe=observe, check=bool, prepare_join=self._set_aside))
+        procedures.rejoin(
+            self,
+            SimpleNamespace(
+                observe=observe, check=partial(require_free_place, own.name, ""), prepare_join=self._set_aside
+            ),
+        )
         assert own.data.cluster_id == server.data.cluster_id, "rule 3: a rejoin succeeded outside the cluster"
         assert own is server or own.data.member_id != server.data.member_id, "rule 3: a rejoin left a clone"
 
@@ -157,15 +173,17 @@ class _Recovery:
 
     def state(self) -> OwnState:
         own, data = self.own, self.own.data
-        cluster_id, former = (data.cluster_id, data.former) if data else (0, set())
-        runs = not (own.is_held or own.is_stopped)
-        return OwnState(cluster_id, (former | own.rejoined_from) - {cluster_id}, runs, False, own.is_held, own.progress)
+        state = OwnState(0, own.rejoined_from, not (own.is_held or own.is_stopped), False, own.is_held, own.progress)
+        if not data:
+            return state
+        former = {*own.rejoined_from, *(one.cluster_id for one in data.lineage.branches)} - {data.cluster_id}
+        ids = {"cluster_id": data.cluster_id, "member_id": data.member_id, "former_cluster_ids": former}
+        return replace(state, **ids, dismissal=data.dismissal)
 
     def save(self, progress: Progress) -> None:
         self._effect()
         self.own.progress = progress
-        if (progress.operation, progress.request) == (self.operation, self.request):
-            self.own.last_recovery = self.line
+        self.own.recoveries[self.operation, self.request] = self.line
 
     def hold_service(self) -> None:
         self._effect()
@@ -197,7 +215,7 @@ class _Recovery:
 
     def observe(self, peers: Sequence[Peer]) -> Sequence[Observation]:
         wanted = [one for one in peers if one.name not in self.options.get("--ignore", "").split(",")]
-        return [product.observe_peer(self.site, self.own, one, self.options) for one in wanted]
+        return product.observe_peers(self.site, self.own, wanted, self.options)
 
     def announcing(self, _announcement: Announcement):
         return nullcontext()
@@ -218,7 +236,8 @@ class _Recovery:
 
     def commit(self, _progress: Progress) -> None:
         site, own, old = self.site, self.own, self.own.data
-        if refusal := product.recovery_refusal(site, own, self.options, is_reset=self.operation is Operation.RESET):
+        refusal, lineage = product.decide_recovery(site, own, self.options, is_reset=self.operation is Operation.RESET)
+        if refusal:
             raise StartRefused(reason=refusal)
         others = old.log.others(old.member_id)
         is_blind = own.switch == NO_LINK and others and "--ignore" not in self.options
@@ -233,6 +252,7 @@ class _Recovery:
             log=source.log.then(terms=1, members=(own.as_member(old.member_id),), removed=removed),
             parent_cluster_id=source.cluster_id,
             former=old.former | {old.cluster_id},
+            lineage=lineage,
             dismissal=None,
             has_diverged=False,
             left_behind=old.left_behind.union(*(old.lookup_urls.get(one.id, one.peer_urls) for one in others)),

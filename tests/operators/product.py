@@ -2,84 +2,180 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 
 from dqlite_py.cli.installer import checks, departure
-from dqlite_py.cli.installer.facts import Cluster, Contact
-from dqlite_py.cli.recovery.decisions import Observation
+from dqlite_py.cli.installer.cluster_facts import cluster_in
+from dqlite_py.cli.recovery import observations
+from dqlite_py.cli.recovery.decisions import Observation, OwnState, Peer
+from dqlite_py.cluster import machine_survey
+from dqlite_py.cluster.lineage import lineage_after_reset
+from dqlite_py.cluster.presence import Lineage, Presence
 from dqlite_py.cluster.reset import SurvivingMember
+from dqlite_py.cluster.rival_tracker import RivalTracker, Surroundings
+from dqlite_py.cluster.survey import Outcome, Reply, locate
+from dqlite_py.config.parsing import parse_hex_ids
 from dqlite_py.journal.datadir import MemberIdentity
+from dqlite_py.pb import admin_pb2
 from dqlite_py.replica.consensus.log_extent import LogIndexRange
+from dqlite_py.replica.contract import Member
 from dqlite_py.server import reset_safety
 from dqlite_py.server.reset_safety import MemberProbeResult, ProbeOutcome
 from tests.install import situations
-from tests.operators.site import Machine, Site
+from tests.operators.site import NO_LINK, Machine, Site
 
 
 @dataclass
 class Process:
+    id: str
     started_s: float
+    tracker: RivalTracker
 
 
 def run_server(site: Site, own: Machine) -> None:
-    """Let systemd start the server, and let the server do its periodic work."""
+    """Let systemd start the server, and let it do the periodic work of server/rival_watch.py."""
     data = own.data
+    if not data.dismissal:
+        tracker = RivalTracker(data.lineage, [data.peer_url], data.log.end)
+        own.process = own.process or Process(f"{next(site.ids) * 7919 % 100_003}", site.now_s, tracker)
+        _watch(site, own, own.process.tracker)
     if data.dismissal:
-        return
-    own.process = own.process or Process(site.now_s)
-    reached = [own, *(one for member in data.log.others(data.member_id) for one in site.found(own, member))]
-    if any(reports_removal(one, own) for one in reached):
-        data.dismissal = True
         own.stop()
+        replies = survey(site, own, data.dismissal.urls, data.dismissal.own)
+        data.dismissal = data.dismissal.after_meeting(one.presence for one in replies if one.presence)
 
 
-def reports_removal(acceptor: Machine, dialer: Machine) -> bool:
+def _watch(site: Site, own: Machine, tracker: RivalTracker) -> None:
+    data, peers = own.data, site.peers(own)
+    twins = [site.peers(peer).get(data.member_id, own) for peer in peers.values()]
+    lookup_urls = data.lookup_urls | {data.member_id: (own.lookup_url,)}
+    around = Surroundings(data.log.members, peers, lookup_urls, [one.peer_url for one in twins if one is not own])
+    for url in tracker.due_urls(_presence(site, own), around, _age_s(site, own)):
+        state = _presence(site, own)
+        tracker.on_reply(state, url, survey(site, own, [url], state)[0].presence, _age_s(site, own))
+    data.lineage = tracker.lineage
+    reached = [own, *(one for member in data.log.others(data.member_id) for one in site.found(own, member))]
+    if tracker.successor or any(_reports_removal(one, own) for one in reached):
+        data.dismissal = tracker.dismissal(_presence(site, own), around, data.log.last_write)
+
+
+def _reports_removal(acceptor: Machine, dialer: Machine) -> bool:
     """Return whether a peer handshake ends in a removal notice."""
     theirs, own = acceptor.data, dialer.data
     is_removed = own.cluster_id == theirs.cluster_id and own.member_id in theirs.log.removed
     return is_removed or own.cluster_id in theirs.former
 
 
+def _age_s(site: Site, own: Machine) -> float:
+    return site.now_s - own.process.started_s
+
+
+def _presence(site: Site, own: Machine) -> Presence:
+    data, log = own.data, own.data.log
+    ids, name = tuple(one.id for one in log.members), (log.member(data.member_id) or own).name
+    state = Presence(
+        data.cluster_id,
+        data.member_id,
+        own.process.id,
+        name,
+        (own.peer_url,),
+        (own.client_url,),
+        parent_cluster_id=data.parent_cluster_id,
+        member_ids=ids,
+        voter_ids=ids,
+        removed_ids=log.removed,
+        has_leader=bool(own.leader and own.leader.process),
+        log_end=log.end,
+    )
+    return own.process.tracker.complete(state, _age_s(site, own))
+
+
+def survey(site: Site, own: Machine, urls: Iterable[str], asker: Presence | None = None) -> list[Reply]:
+    replies = []
+    for url in dict.fromkeys(urls):
+        if server := site.dial(own, url):
+            fields = ("id", "name", "peer_urls", "client_urls")
+            members = [{name: getattr(one, name) for name in fields} for one in server.data.log.members]
+            replies.append(Reply.of(url, state := _presence(site, server), {"members": members}))
+            if asker:
+                server.process.tracker.on_question(state, asker, _age_s(site, server))
+        else:
+            replies.append(Reply(url, Outcome.NOT_ASKED if own.switch == NO_LINK else Outcome.NO_ANSWER, detail="-"))
+    return replies
+
+
+def _is_clone(site: Site, own: Machine, urls: Sequence[str]) -> bool:
+    data = own.data
+    twin = machine_survey.find_twin(partial(survey, site, own), data.cluster_id, data.member_id, own.client_url, urls)
+    return bool(twin or (data.dismissal and data.dismissal.is_clone))
+
+
 def check_join(site: Site, own: Machine, url: str) -> None:
-    server = site.dial(own, url)
-    cluster = Cluster(Contact.RESPONDED, id=server.data.cluster_id) if server else Cluster(Contact.UNREACHABLE)
+    cluster = replace(cluster_in(survey(site, own, [url])), is_clone=_is_clone(site, own, [url]))
     service = situations.member("--cluster-init", cluster_id=own.data.cluster_id)
     checks.check(situations.Situation(f"--server={url}", service=service, cluster=cluster).facts())
 
 
-def decide_departure(site: Site, own: Machine, members: tuple[departure.Member, ...]) -> departure.Departure:
-    return departure.decide(departure.Membership(own.data.member_id, members, bool(own.process)), with_data=True)
+def decide_departure(
+    site: Site, own: Machine, members: tuple[departure.Member, ...], own_urls: Sequence[str]
+) -> departure.Departure:
+    facts = departure.Membership(
+        own.data.member_id, members, bool(own.process), is_clone=_is_clone(site, own, own_urls)
+    )
+    return departure.decide(facts, with_data=True)
 
 
-def observe_server(site: Site, own: Machine, url: str) -> Observation:
-    server = site.dial(own, url)
-    return Observation(url, url, bool(server), server.data.cluster_id if server else 0)
+def observe_server(site: Site, own: Machine, state: OwnState, url: str) -> Observation:
+    return observations.observe_server(partial(survey, site, own), state, own.client_url, [url])
 
 
-def observe_peer(site: Site, own: Machine, peer, options) -> Observation:
-    return observe_server(site, own, peer.client_urls[0])
+def observe_peers(site: Site, own: Machine, peers: Sequence[Peer], options: dict[str, str]) -> list[Observation]:
+    lookup_urls = own.data.lookup_urls if own.data else {}
+    return observations.observe_peers(partial(survey, site, own), peers, lookup_urls, _replaced(options))
 
 
-def recovery_refusal(site: Site, own: Machine, options, *, is_reset: bool) -> str:
-    data, probes = own.data, []
-    for member in data.log.others(data.member_id):
-        server, state, extent = site.dial(own, member.peer_urls[0]), ProbeOutcome.UNREACHABLE, None
-        if server:
-            term, index = server.data.log.end
-            state, extent = ProbeOutcome.RUNNING, LogIndexRange(0, 0, index, term)
-            if (server.data.cluster_id, server.data.member_id) != (data.cluster_id, member.id):
-                state = ProbeOutcome.UNIDENTIFIED
-        probes.append(MemberProbeResult(member, "", state, log_extent=extent))
+def _replaced(options: dict[str, str]) -> tuple[int, ...]:
+    return parse_hex_ids("replace", options.get("--replace", ""))
+
+
+def decide_recovery(site: Site, own: Machine, options: dict[str, str], *, is_reset: bool) -> tuple[str, Lineage]:
+    """Do the work of server/reset_survey.py, and return the refusal or "", and the new lineage."""
+    data, others, replaced = own.data, own.data.log.others(own.data.member_id), _replaced(options)
+    state = Presence(data.cluster_id, data.member_id, "command", lineage=data.lineage, log_end=data.log.end)
+    left = [url for one in others for url in (*one.peer_urls, *data.lookup_urls.get(one.id, ()))]
+    left += data.dismissal.urls if data.dismissal else ()
+    replies = survey(site, own, [*left, *data.lineage.urls, *(one.peer_urls[0] for one in data.log.members)])
+    found, probes = (
+        [one.presence for one in replies if one.presence],
+        [_probe(site, own, one, options) for one in others],
+    )
+    refusal = reset_safety.successor_refusal_reason(state, data.dismissal, found, replaced)
     if not is_reset:
-        return reset_safety.rollback_refusal_reason(probes)
-    (term, index), identity = data.log.end, MemberIdentity(data.cluster_id, data.member_id, own.name)
-    survivor = SurvivingMember(identity, index, term, index, data.log.members)
-    return reset_safety.reset_refusal_reason(survivor, probes) if probes else "no reset is needed"
+        refusal = refusal or reset_safety.rollback_refusal_reason(probes)
+    elif others or replaced or data.dismissal:
+        (term, index), identity = data.log.end, MemberIdentity(data.cluster_id, data.member_id, own.name)
+        survivor = SurvivingMember(identity, index, term, index, data.log.members)
+        refusal = refusal or reset_safety.reset_refusal_reason(survivor, probes)
+    else:
+        refusal = "no reset is needed"
+    return refusal, lineage_after_reset(state, left, replaced)
 
 
-def explain_dismissal(own: Machine) -> str:
-    return "its member was removed from the cluster. Run `dqlite-py service rejoin --server URL`"
+def _probe(site: Site, own: Machine, member: Member, options: dict[str, str]) -> MemberProbeResult:
+    looked_up = survey(site, own, own.data.lookup_urls.get(member.id, ()))
+    reply = locate(member.id, survey(site, own, member.peer_urls), looked_up)
+    probe, other = reset_safety.first_result(member, reply, _replaced(options)), reply.presence
+    if probe.state is ProbeOutcome.UNIDENTIFIED and (other.cluster_id, other.member_id) == (
+        own.data.cluster_id,
+        member.id,
+    ):
+        extent = LogIndexRange(0, 0, other.log_end.log_index, other.log_end.term)
+        probe = replace(probe, state=ProbeOutcome.RUNNING, log_extent=extent)
+    return reset_safety.as_ignored(probe) if member.name in options.get("--ignore", "").split(",") else probe
 
 
-def conflicts(site: Site, own: Machine) -> list:
-    return []
+def conflicts(site: Site, own: Machine) -> list[admin_pb2.Conflict]:
+    found = own.process.tracker.conflicts(_presence(site, own), _age_s(site, own))
+    return [admin_pb2.Conflict(**one._asdict()) for one in found]

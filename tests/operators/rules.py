@@ -33,6 +33,9 @@ def check_stranded_writes_are_reported(site: Site, stopped: list[Machine]) -> No
     for one in stopped:
         if one.data.log.writes - kept:
             assert "writes" in status(site, one)[0], f"rule 2: nothing reports the writes that only {one.name} has"
+            winner = site.dial(one, one.data.dismissal.successor_url)
+            if winner and winner.data.cluster_id == one.data.dismissal.successor_id:
+                assert "--replace" in str(status(site, winner)), f"rule 2: {winner.name} does not report lost writes"
 
 
 def check_advice_heals(site: Site, random: Random) -> None:
@@ -50,17 +53,47 @@ def check_advice_heals(site: Site, random: Random) -> None:
             return
         own, text = random.choice(findings)
         site.history.append(f"status on {own.name}: {text}")
-        for _ in range(3):  # a refusal has advice too
-            text = _follow(site, own, text, random)
+        _follow(site, own, text, random)
     raise AssertionError("rule 4: the advice leads to no healthy cluster")
 
 
-def _follow(site: Site, own: Machine, text: str, random: Random) -> str:
-    """Run one of the commands in a message, usually the first, and return its error."""
-    if not (commands := re.findall("`(?:dqlite-py )?(.*?)`", text.replace("`--cluster-reset`", ""))):
-        return ""
-    line = commands[0] if random.random() < 0.7 else random.choice(commands)
-    if line.startswith("systemctl start"):
+def _follow(site: Site, own: Machine, text: str, random: Random, depth: int = 0) -> None:
+    """Run one of the commands in a message, usually the first. A refusal has advice too."""
+    commands = re.findall(r"`dqlite-py (service (?:reset|rejoin|uninstall|restore )[^`]*|member remove \w+)`", text)
+    if "see docs/disaster-recovery.md" in text:
+        commands += _manual(site, own)
+    if "systemctl start" in text:
         own.is_stopped = False
-        return ""
-    return run(site, own, line.replace("URL", random.choice(site.leaders() or [own]).client_url))
+    if not commands or depth == 3:
+        return
+    line = commands[0] if random.random() < 0.7 else random.choice(commands)
+    line = line.replace("URL", random.choice(site.leaders() or [own]).client_url)
+    for target in _addressees(site, own, text, line):
+        error = run(site, target, line)
+        for _ in range(2):
+            if (more := re.search(r"add (--\w+ [\w,]+)", error)) and random.random() < 0.5:
+                error = run(site, target, line := f"{line} {more[1]}")
+        _follow(site, target, error, random, depth + 1)
+
+
+def _manual(site: Site, own: Machine) -> list[str]:
+    """Return the commands of docs/disaster-recovery.md for a machine. One that is no member can only start over."""
+    is_member = own.data and own.data.log.member(own.data.member_id)
+    rejoin = ["service rejoin --server URL"] if own.is_held and site.leaders() else []
+    return (
+        [*rejoin, "service reset"] if is_member else rejoin or ([] if site.leaders() else ["service uninstall --data"])
+    )
+
+
+def _addressees(site: Site, own: Machine, text: str, line: str) -> list[Machine]:
+    """Return the machines on which a message says to run a command."""
+    powered = [one for one in site.machines if one.is_on and one.data]
+    if named := re.search(r"^the .* at (\S+) (has stopped|runs)", text):
+        found = [one for one in powered if one.peer_url == named[1]]
+        return [peer for one in found for peer in (site.group(one.leader) if one.leader else [one])]
+    if named := re.search(r"lost, reset (\w+)", text):
+        fellows = (own, *site.peers(own).values())
+        return [one for one in fellows if one.data.log.member(one.data.member_id).name == named[1]]
+    if line.startswith("member remove") and not own.leader:
+        return [one for one in site.leaders() if one.data.log.member(int(line.split()[-1], 16))]
+    return [own]

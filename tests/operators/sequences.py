@@ -19,11 +19,11 @@ def run_seed(seed: int, actions: tuple[str, ...] = ACTIONS) -> Counter[str]:
     site, done = Site(random.randint(3, 6)), Counter()
     operator = _Operator(site, random)
     # Each run omits some actions, so that the others combine more often.
-    chosen = ["power", *random.sample(actions, random.randint(2, len(actions)))]
+    chosen = ["power", "unplug", *random.sample(actions, random.randint(2, len(actions)))]
     try:
         operator.install()
         for name in random.choices(chosen, k=random.randint(3, 25)):
-            own = random.choice(site.machines)
+            own = _choose_machine(site, name, random)
             if own.is_on or name in ("power", "move", "clone"):
                 done[name] += bool(getattr(operator, name)(own))
             _let_time_pass(site, random)
@@ -32,6 +32,15 @@ def run_seed(seed: int, actions: tuple[str, ...] = ACTIONS) -> Counter[str]:
         error.add_note("\n".join([f"seed {seed}", *site.history]))
         raise
     return done
+
+
+def _choose_machine(site: Site, action: str, random: Random) -> Machine:
+    """Operators mostly work where an action seems to make sense."""
+    if action in ("reset", "rejoin"):
+        likely = [one for one in site.machines if one.is_on and one.data and not one.leader]
+    else:
+        likely = [one for one in site.machines if bool(one.data) != (action in ("join", "rebuild"))]
+    return random.choice(likely if likely and random.random() < 0.7 else site.machines)
 
 
 def _let_time_pass(site: Site, random: Random) -> None:
@@ -73,6 +82,8 @@ class _Operator:
         return self._random.choice(self._site.running() or self._site.machines).client_url
 
     def _confirmation(self, own: Machine) -> str:
+        if own.data.dismissal and own.data.dismissal.successor_id and self._random.random() < 0.5:
+            return f" --replace {own.data.dismissal.successor_id:x}"
         names = ",".join(one.name for one in own.data.log.others(own.data.member_id))
         return f" --ignore {names}" if names and own.switch == NO_LINK and self._random.random() < 0.5 else ""
 

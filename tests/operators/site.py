@@ -61,7 +61,7 @@ class Machine:
     is_stopped: bool = False  # by the operator, until the next boot
     is_held: bool = False
     progress: Progress | None = None
-    last_recovery: str = ""
+    recoveries: dict[tuple[str, str], str] = field(default_factory=dict)  # command lines, by operation and request
     rejoined_from: frozenset[int] = frozenset()
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dqlite_py.cluster.join_protocol import member_to_pb
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
+from dqlite_py.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer, diagnose_cluster
 from dqlite_py.status.formatting import NO_CONNECTION_REASON
 from tests.operators import product
 from tests.operators.site import Machine, Site
@@ -13,9 +13,10 @@ from tests.operators.site import Machine, Site
 def status(site: Site, own: Machine) -> list[str]:
     """Return the findings that make the command fail. Three states of the unit have texts of the model's own."""
     if own.is_held:
-        return [f"a recovery is unfinished. Repeat `dqlite-py {own.last_recovery}`"]
+        line = own.recoveries[own.progress.operation, own.progress.request]
+        return [f"a recovery is unfinished. Repeat `dqlite-py {line}`, or see docs/disaster-recovery.md"]
     if own.data.dismissal:
-        return [product.explain_dismissal(own)]
+        return [f"{own.data.dismissal.problem}. {own.data.dismissal.remedy()}"]
     if own.data.has_diverged:
         return ["this member has writes that the cluster has lost. Run `dqlite-py service uninstall --data`"]
     if not own.process:
@@ -25,6 +26,8 @@ def status(site: Site, own: Machine) -> list[str]:
         server = site.dial(own, url := member.client_urls[0])
         if server and server.data.member_id == member.id:
             reports.append(_report(site, server))
+        elif server:
+            failures.append(UnreachableServer(url.removeprefix("https://"), "it is another member", ADVERTISE_ADVICE))
         else:
             failures.append(UnreachableServer(url.removeprefix("https://"), NO_CONNECTION_REASON))
     view = ClusterView(site.now_s, tuple(reports), tuple(failures))

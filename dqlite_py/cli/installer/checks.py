@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -148,6 +149,12 @@ def _check_membership(facts: Facts, servers: str) -> None:
         raise StartRefused(reason=f"{cluster.detail}. {_describe_own_cluster(facts)}")
     if cluster.id not in (0, facts.service.cluster_id):
         raise StartRefused(reason=f"{servers} belongs to cluster {cluster.id:x}. {_describe_own_cluster(facts)}")
+    if cluster.is_clone:
+        raise StartRefused(
+            reason="this machine's disk is a clone: another machine runs as the same member, so nothing was changed. "
+            "To set this machine's data aside and make it a new member, run `dqlite-py service "
+            f"rejoin{facts.settings.layout.option} --server {shlex.quote(servers)}`"
+        )
 
 
 def _check_listed_peers(facts: Facts) -> None:

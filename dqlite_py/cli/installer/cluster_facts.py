@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Cluster, Contact, Facts
 from dqlite_py.cli.installer.k3s_state import own_client, token_client
-from dqlite_py.cli.installer.membership import accepts_connections
+from dqlite_py.cli.installer.membership import accepts_connections, own_cluster_id, own_member_id, recorded_dismissal
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import say
-from dqlite_py.cluster.ca_status import try_urls
-from dqlite_py.cluster.enrollment import STATUS_REQUEST, EnrollmentFailed, EnrollmentFailureReason, send_request
-from dqlite_py.cluster.joiner import fetch_cluster_id
+from dqlite_py.cluster.enrollment import EnrollmentFailed
+from dqlite_py.cluster.machine_survey import Survey, find_twin, survey_with_token
+from dqlite_py.cluster.survey import RECOVERY_FIELD, Reply
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.errors import DqliteError
 from dqlite_py.system.tls.contexts import TlsFiles
 
 FIRST_SERVER_WAIT_S: Final = 60.0  # all machines may be installed at the same time
@@ -45,9 +45,7 @@ def read_cluster(facts: Facts) -> Cluster:
         return _before_join(facts, servers, token) if servers else Cluster()
     cluster = Cluster()
     if facts.is_asked_to_join and servers and not facts.request.flags.only("initial-cluster"):
-        cluster = _identify(servers, token)
-        if cluster.contact is Contact.UNKNOWN:
-            cluster = _identify_with_own_certificate(settings, servers, token)
+        cluster = _as_member(facts, servers, token)
     elif facts.is_asked_to_join and settings.listed_peer_urls:
         cluster = _identify(settings.listed_peer_urls, token)
     if facts.sets_up_k3s:
@@ -77,25 +75,45 @@ def _before_join(facts: Facts, servers: Sequence[str], token: ClusterToken) -> C
 
 
 def _identify(urls: Sequence[str], token: ClusterToken) -> Cluster:
-    """Request the status with the token alone, which works if the installer has made the cluster's CA."""
-    try:
-        status = try_urls(filter(accepts_connections, urls), lambda url: send_request(url, token, STATUS_REQUEST))
-    except EnrollmentFailed as error:
-        contact = {
-            EnrollmentFailureReason.UNREACHABLE: Contact.UNREACHABLE,
-            EnrollmentFailureReason.WRONG_TOKEN: Contact.REFUSED,
-        }
-        return Cluster(contact.get(error.failure, Contact.UNKNOWN), f"could not join through {error}")
-    addresses = tuple(urlsplit(url).hostname or "" for one in status["members"] for url in one["peer_urls"])
-    return Cluster(Contact.RESPONDED if status["cas"] else Contact.UNKNOWN, "", status["cluster_id"], addresses)
+    """Ask with the token alone, which works if the installer has made the cluster's CA."""
+    return cluster_in(survey_with_token(urls, token))
 
 
-def _identify_with_own_certificate(settings: Settings, urls: Sequence[str], token: ClusterToken) -> Cluster:
+def cluster_in(replies: Sequence[Reply]) -> Cluster:
+    """Return the facts from the first server that has responded, or else from the most telling failure."""
+    reply = max(replies, key=lambda one: (bool(one.presence), one.refuses_token, one.is_listening))
+    if reply.presence is None or RECOVERY_FIELD in reply.status:
+        contact = Contact.UNKNOWN if reply.is_listening else Contact.UNREACHABLE
+        detail = f"could not join through {reply.url}: {reply.detail or 'a recovery is running there'}"
+        return Cluster(Contact.REFUSED if reply.refuses_token else contact, detail)
+    urls = (url for one in reply.status.get("members", ()) for url in one["peer_urls"])
+    contact = Contact.UNKNOWN if reply.status.get("cas") == "" else Contact.RESPONDED
+    return Cluster(contact, "", reply.presence.cluster_id, tuple(urlsplit(url).hostname or "" for url in urls))
+
+
+def _as_member(facts: Facts, servers: Sequence[str], token: ClusterToken) -> Cluster:
+    settings = facts.settings
+    cluster = cluster_in(service_survey(settings, token)(servers))
+    if cluster.contact is Contact.UNKNOWN:  # this machine has every credential that a member can have
+        cluster = replace(cluster, contact=Contact.RESPONDED if cluster.id else Contact.REFUSED)
+    is_same = bool(cluster.id) and cluster.id == facts.service.cluster_id
+    return replace(cluster, is_clone=is_clone(settings, token, servers if is_same else ()))
+
+
+def is_clone(settings: Settings, token: ClusterToken, client_urls: Sequence[str]) -> bool:
+    """Return whether the service's server has found its member on another machine, or some servers lead to it now."""
+    if (dismissal := recorded_dismissal(settings.data_directory)) and dismissal.is_clone:
+        return True
+    if not client_urls:
+        return False
+    ids = own_cluster_id(settings), own_member_id(settings)
+    return find_twin(service_survey(settings, token), *ids, settings.local_url, client_urls) is not None
+
+
+def service_survey(settings: Settings, token: ClusterToken) -> Survey:
+    """Return the survey with the service's own certificate, which a server without the installer's CA needs."""
     flags = settings.configured
     prefix = "client-" if flags.value("client-cert-file") else ""
     names = map(flags.value, (f"{prefix}cert-file", f"{prefix}key-file", "trusted-ca-file"))
-    own = TlsFiles(*(name and str(settings.layout.state / name) for name in names))
-    try:
-        return Cluster(Contact.RESPONDED, id=asyncio.run(fetch_cluster_id(urls, token, own)))
-    except StartRefused as error:
-        return Cluster(Contact.REFUSED, error.reason)
+    files = TlsFiles(*(name and str(settings.layout.state / name) for name in names))
+    return partial(survey_with_token, token=token, client_files=files)

@@ -28,6 +28,7 @@ class Membership:
     members: tuple[Member, ...]  # empty if no server of the cluster has responded
     runs_here: bool = True  # this machine's server is running
     can_start: bool = True  # systemd can start it
+    is_clone: bool = False  # another machine runs as this member
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,8 @@ def decide(facts: Membership, *, with_data: bool, may_remove: bool = True) -> De
     ``may_remove`` is false after the removal has failed. Nothing is refused, because uninstalling
     all machines of a cluster must work in any order and state.
     """
+    if facts.is_clone:
+        return Departure("this machine's disk is a clone. Its member stays in the cluster, and runs on another machine")
     if not facts.members:
         return Departure(
             "cannot query this server's cluster. If the other members need this one for their quorum, they accept no "

@@ -102,6 +102,8 @@ class Cluster:
     member_addresses: tuple[str, ...] = ()
     k3s: K3sState | None = None  # None if it cannot be read before the member runs
     running_old_servers: tuple[str, ...] = ()  # the URLs of members that run where the restored cluster ran
+    old_peer_urls: tuple[str, ...] = ()  # those of all servers of the restored cluster
+    is_clone: bool = False  # another machine runs as this service's member
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,10 @@ from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
+from dqlite_py.cli.installer.cluster_facts import is_clone
+from dqlite_py.cli.installer.credentials import stored_token
 from dqlite_py.cli.installer.departure import Member, Membership
-from dqlite_py.cli.installer.layout import read_record
-from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id
+from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id, own_member_id
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import capture
@@ -22,6 +23,7 @@ from dqlite_py.cli.rpc import call_first_available, call_once
 from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.cluster import signing
 from dqlite_py.cluster.certificates import CertificateDirectory
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import ClusterView, member_name
 from dqlite_py.system.tls.self_signed import key_pem
@@ -34,7 +36,7 @@ class OwnCluster:
         self._settings = settings
         self._tls = tls
         self._cluster_id = own_cluster_id(settings)
-        self._own_id = int(read_record(settings.data_directory / "identity.json").get("member_id", "0"), 16)
+        self._own_id = own_member_id(settings)
         self._targets = _known_servers(settings, tls)
         self._voters: list[ServerTarget] = []
 
@@ -56,7 +58,14 @@ class OwnCluster:
         layout = self._settings.layout
         has_unit = is_systemd_running() and layout.unit_file.exists()
         responds = any(report.target == self._targets[0] for report in view.reports)
-        return Membership(self._own_id, members, responds or (has_unit and _has_process(layout.unit)), has_unit)
+        runs_here = responds or (has_unit and _has_process(layout.unit))
+        return Membership(self._own_id, members, runs_here, has_unit, self._is_clone(view))
+
+    def _is_clone(self, view: ClusterView) -> bool:
+        lists = (report.members for report in view.reports)
+        urls = [url for members in lists for one in members if self._own_id == one.ID for url in one.clientURLs]
+        secret = stored_token(self._settings)
+        return bool(secret) and is_clone(self._settings, ClusterToken.parse(secret), urls)
 
     def remove(self, member: Member) -> None:
         """Remove a member, through another server that ``read`` has found if possible. Raises CallRefused."""

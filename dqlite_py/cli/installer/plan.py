@@ -133,6 +133,10 @@ def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
     yield write(layout.uninstaller, units.uninstaller_script(layout, program), 0o755)
     if facts.k3s and facts.sets_up_k3s:
         yield from k3s_setup.before_member(facts, facts.k3s, settings)
+    if urls := facts.cluster.old_peer_urls:
+        from dqlite_py.cli.installer.rebuild import remember_old_servers  # it needs installed packages
+
+        yield Step("record the addresses of the backup's servers", partial(remember_old_servers, settings, urls))
     if (migration := migration_of(facts)) and migration.imports and not facts.service.has_data:
         settings = k3s_migration.with_imported_data(settings, migration)
     if facts.host.has_systemd:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from itertools import compress
 from pathlib import Path
 from typing import Final
 
@@ -22,22 +19,27 @@ from dqlite_py.cli.installer.facts import Cluster, Facts
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.k3s import K3s, is_true
 from dqlite_py.cli.installer.k3s_state import RECORD_KEY, DatastoreClient, parse_record
+from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
 from dqlite_py.cli.installer.steps import say, warn
-from dqlite_py.cluster.enrollment import STATUS_REQUEST, EnrollmentFailed, send_request
+from dqlite_py.cluster.lineage import store_lineage
+from dqlite_py.cluster.machine_survey import survey_with_token
+from dqlite_py.cluster.presence import Lineage
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
 from dqlite_py.errors import StartRefused
+from dqlite_py.journal.datadir import DataDir
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.server.restore_source import build_restore_source
 from dqlite_py.system.address_choice import is_ip_address
+from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable
+from dqlite_py.system.ownership import as_owner_of
 
 _API_SERVERS_PREFIX: Final = kubernetes.prefix_of("masterleases")  # each key ends in an address
 _SERVER_LABEL: Final = b"node-role.kubernetes.io/control-plane"
 _NODE_PASSWORD_FILE: Final = Path("/etc/rancher/node/password")
 _HEARTBEAT_WAIT_S: Final = 15.0  # a kubelet renews its Lease every 10 s
-_MAX_PARALLEL_QUERIES: Final = 16
 
 
 def read_backup(facts: Facts) -> Cluster:
@@ -68,24 +70,28 @@ def read_backup(facts: Facts) -> Cluster:
     if not state.bootstrap_keys:
         warn(f"{printable(path)} has no data of k3s, which will create new certificates and keys")
     addresses = [key.rpartition("/")[2] for key in keys_below(_API_SERVERS_PREFIX)]
-    return Cluster(k3s=state, running_old_servers=_running_servers(facts, addresses))
+    hosts, port = [f"[{one}]" if ":" in one else one for one in filter(is_ip_address, addresses)], facts.settings.port
+    running = _running_servers(facts, [f"https://{host}:{port}" for host in hosts])
+    peer_urls = tuple(f"https://{host}:{port + 1}" for host in hosts)
+    has_token = bool(facts.request.token or facts.service.token)  # a new one would be refused there for ever
+    return Cluster(k3s=state, running_old_servers=running, old_peer_urls=peer_urls if has_token else ())
 
 
-def _running_servers(facts: Facts, addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return the URLs, at these addresses, of members that have this machine's token."""
+def _running_servers(facts: Facts, urls: Sequence[str]) -> tuple[str, ...]:
+    """Return those of ``urls`` at which a member with this machine's token runs."""
     if not (secret := split_token(facts.request.token)[0] or facts.service.token):
         return ()
-    hosts = (f"[{one}]" if ":" in one else one for one in filter(is_ip_address, addresses))
-    urls = [f"https://{host}:{facts.settings.port}" for host in hosts]
-    with ThreadPoolExecutor(_MAX_PARALLEL_QUERIES) as pool:
-        return tuple(compress(urls, pool.map(partial(_is_member, ClusterToken.parse(secret)), urls)))
+    replies = survey_with_token(urls, ClusterToken.parse(secret))
+    return tuple(one.url for one in replies if one.presence and one.presence.cluster_id)
 
 
-def _is_member(token: ClusterToken, url: str) -> bool:
-    try:
-        return bool(send_request(url, token, STATUS_REQUEST)["cluster_id"])
-    except EnrollmentFailed:
-        return False
+def remember_old_servers(settings: Settings, peer_urls: tuple[str, ...]) -> None:
+    """Make the rebuilt member watch the old servers' addresses, so that both sides notice if those return."""
+    directory = settings.data_directory
+    owned = directory if directory.exists() else settings.layout.state
+    with as_owner_of(str(owned)):  # without the lock, which the server of an interrupted run may hold
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        store_lineage(DataDir(OsDisk(), str(directory), release=lambda: None), Lineage(urls=peer_urls))
 
 
 def take_over_node(client: DatastoreClient, k3s: K3s) -> None:

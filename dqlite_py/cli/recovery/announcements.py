@@ -1,15 +1,15 @@
 """How recovery commands on different machines find each other.
 
 While ``service restore`` or ``service reset`` runs, it listens at the ports of its stopped server. It
-uses the frames of the enrollment protocol, which prove the cluster's token in both directions. The query
-is a status request with one more field, so a running server responds to it with its cluster id.
+uses the frames of the enrollment protocol, which prove the cluster's token in both directions. They replace
+the TLS handshake, so a survey finds the command at a plaintext port too.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict
@@ -17,29 +17,19 @@ from typing import Any, Final
 
 from dqlite_py.cli.recovery.decisions import Announcement, Operation
 from dqlite_py.cluster import enrollment
-from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFrame
+from dqlite_py.cluster.enrollment import EnrollmentFrame
+from dqlite_py.cluster.survey import RECOVERY_FIELD
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.listening import describe_socket_error, listen_at
 
-_FIELD: Final = "recovery"
 _MAX_CONNECTIONS: Final = 256
 
 
-def query(url: str, token: ClusterToken) -> dict[str, Any]:
-    """Return the status of the server or command at a client or peer URL; {} if none proves the token."""
-    try:
-        # The frames replace the TLS handshake, so a command responds to them at a plaintext port too.
-        secure_url = f"https://{Endpoint.parse('server', url).address}"
-        return enrollment.send_request(secure_url, token, enrollment.STATUS_REQUEST, **{_FIELD: True})
-    except EnrollmentFailed:
-        return {}
-
-
-def announcement_in(status: dict[str, Any]) -> Announcement | None:
-    """Return the announcement in the result of ``query``, if a command has responded."""
-    fields = status.get(_FIELD)
+def announcement_in(status: Mapping[str, Any]) -> Announcement | None:
+    """Return the announcement in the status of a survey's reply, if a command has responded."""
+    fields = status.get(RECOVERY_FIELD)
     return Announcement(Operation(fields["operation"]), fields["data_bytes"]) if fields else None
 
 
@@ -97,7 +87,7 @@ class _Announcer:
     def _response(self, request: EnrollmentFrame) -> EnrollmentFrame:
         if not enrollment.is_authentic(self._token, request):
             return enrollment.REJECTION_FRAME
-        fields: dict[str, Any] = {_FIELD: asdict(self._announcement)}
-        if _FIELD not in json.loads(request.body):
+        fields: dict[str, Any] = {RECOVERY_FIELD: asdict(self._announcement)}
+        if RECOVERY_FIELD not in json.loads(request.body):
             fields = {"error": f"`service {self._announcement.operation}` is running there; wait until it has finished"}
         return enrollment.response_frame(self._token, request, fields)

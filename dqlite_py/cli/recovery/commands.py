@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 
 from dqlite_py.backup import scratch
-from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
 from dqlite_py.cli.installer.steps import say, warn
@@ -59,9 +58,12 @@ def rejoin_service(layout: Layout, server: str, timeout_s: float) -> None:
             )
         machine = InstalledMachine(layout, config, ClusterToken.parse(config.join.token), timeout_s)
         is_outdated = server and unit_settings.has_generated_command(layout, unit)
+        old_cluster_id = member_files.cluster_id(machine.directory)
         procedures.rejoin(machine, RecoveredCluster(machine, unit if is_outdated else None))
-    _say_members(machine)
-    say(f"On each machine that has not rejoined, run: {machine.rejoin_command(','.join(config.join.server))}")
+    is_recovered = member_files.cluster_id(machine.directory) != old_cluster_id
+    _say_members(machine, is_recovered=is_recovered)
+    if is_recovered:
+        say(f"On each machine that has not rejoined, run: {machine.rejoin_command(','.join(config.join.server))}")
 
 
 @contextmanager
@@ -96,13 +98,14 @@ def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], time
             f"cluster from a backup with `dqlite-py service install{layout.option} --cluster-init --restore PATH`"
         )
     scratch.remove_abandoned(directory)  # a killed command leaves its copy of the backup
-    return InstalledMachine(layout, config, token, timeout_s, Flags(tuple(flags)).items("cluster-reset-ignore"))
+    return InstalledMachine(layout, config, token, timeout_s, flags)
 
 
-def _say_members(machine: InstalledMachine) -> None:
-    names = ", ".join(sorted(printable(member["name"]) for member in machine.running_members()))
+def _say_members(machine: InstalledMachine, *, is_recovered: bool = True) -> None:
+    names = ", ".join(sorted(printable(member.name) for member in machine.running_members()))
     members = f" Members so far: {names}." if names else ""
-    say(f"This machine is a member of the recovered cluster {member_files.cluster_id(machine.directory):x}.{members}")
+    kind = "recovered cluster" if is_recovered else "cluster"
+    say(f"This machine is a member of the {kind} {member_files.cluster_id(machine.directory):x}.{members}")
 
 
 def _say_how_to_add_members(machine: InstalledMachine) -> None:

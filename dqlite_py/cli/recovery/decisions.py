@@ -6,7 +6,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
+from dqlite_py.cluster.dismissal import Dismissal
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.escaping import printable
 
 
 class Operation(StrEnum):
@@ -37,6 +39,7 @@ class Progress:
     was_running: bool
     was_k3s_running: bool
     peers: Sequence[Peer] = ()
+    old_member_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,8 @@ class Observation:
     cluster_id: int = 0  # 0 unless a server has proven the token
     announcement: Announcement | None = None
     problem: str = ""  # why the cluster id is unknown
+    excludes_this_machine: bool = False  # it has removed this member, or another machine runs as this member
+    members: Sequence[Peer] = ()  # if it has reported them
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +74,23 @@ class OwnState:
     is_k3s_running: bool
     is_held: bool  # the service cannot be started
     progress: Progress | None
+    member_id: int = 0
+    dismissal: Dismissal | None = None
 
     @property
     def has_replaced_data(self) -> bool:
         """Whether the unfinished command has passed the point after which it cannot be undone."""
-        return self.progress is not None and self.progress.old_cluster_id != self.cluster_id
+        old = self.progress
+        return old is not None and (
+            old.old_cluster_id != self.cluster_id or old.old_member_id not in (0, self.member_id)
+        )
 
 
 def begin(own: OwnState, operation: Operation, request: str = "") -> Progress:
     """Return the record of a new command. It takes over the units that an unfinished command has stopped."""
     earlier = own.progress or Progress(operation, request, own.cluster_id, False, False)
     was_running, was_k3s_running = own.is_running or earlier.was_running, own.is_k3s_running or earlier.was_k3s_running
-    return Progress(operation, request, own.cluster_id, was_running, was_k3s_running, earlier.peers)
+    return Progress(operation, request, own.cluster_id, was_running, was_k3s_running, earlier.peers, own.member_id)
 
 
 def is_completion(own: OwnState, operation: Operation, request: str) -> bool:
@@ -126,18 +136,34 @@ def next_rejoin_step(own: OwnState, server: Observation, *, has_waited: bool) ->
         if has_waited or own.is_held:
             return RejoinStep.WAIT
         raise StartRefused(reason=server.problem)
-    if server.cluster_id in own.former_cluster_ids and own.is_running:
+    if server.cluster_id in own.former_cluster_ids and own.is_running and own.dismissal is None:
         raise StartRefused(
             reason=f"{server.url} is still in cluster {server.cluster_id:x}, which this server's cluster has replaced, "
             "so nothing was changed. Run `service rejoin` on that machine instead. To give up the recovered cluster, "
             "first stop the service on all of its members"
         )
-    if server.cluster_id != own.cluster_id:
+    is_clone = own.dismissal is not None and own.dismissal.is_clone
+    if server.cluster_id != own.cluster_id or server.excludes_this_machine or is_clone:
         return RejoinStep.JOIN
     if own.progress is not None:
         return RejoinStep.START if own.has_replaced_data else RejoinStep.RESUME
     raise StartRefused(
         reason=f"this server and {server.url} are both in cluster {own.cluster_id:x}, so nothing was changed. Either "
-        "this server has already rejoined, or `service restore` or `service reset` must first run on that machine. To "
-        "bring back a member that was removed with `dqlite-py member remove`, see docs/cluster-management.md"
+        "this server has already rejoined, or `service restore` or `service reset` must first run on that machine"
     )
+
+
+def require_free_place(name: str, peer_url: str, server: Observation) -> None:
+    """Raise StartRefused if the cluster would refuse this name or URL, so that the data is not set aside in vain."""
+    for member in (one for one in server.members if one.client_urls):  # the join replaces one that has never served
+        if member.name == name:
+            change = "give this machine another host name, or set one with `dqlite-py service set --name NAME`"
+        elif peer_url in member.peer_urls:
+            change = "set this machine's own address with `dqlite-py service set --address ADDRESS`"
+        else:
+            continue
+        raise StartRefused(
+            reason=f"the cluster has the member {printable(member.name)} at {printable(member.peer_urls[0])}, so "
+            f"nothing was changed. If that is another machine, {change}. If that member is lost, run `dqlite-py member "
+            f"remove {member.member_id:x}` on a running server. Then repeat this command"
+        )

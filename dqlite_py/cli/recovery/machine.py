@@ -2,46 +2,47 @@
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 import time
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
+from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s, read_k3s
 from dqlite_py.cli.installer.k3s_bootstrap import prefer_datastore
 from dqlite_py.cli.installer.layout import Layout
-from dqlite_py.cli.installer.membership import accepts_connections
+from dqlite_py.cli.installer.membership import recorded_dismissal
 from dqlite_py.cli.installer.steps import say, warn
 from dqlite_py.cli.recovery import announcements, member_files
 from dqlite_py.cli.recovery.decisions import Announcement, Observation, OwnState, Peer, Progress
 from dqlite_py.cli.recovery.holds import Holds
+from dqlite_py.cli.recovery.observations import members_in, observe_peers
 from dqlite_py.cli.service_unit import find_unit_file, is_service_running, systemctl
-from dqlite_py.cluster.joiner import fetch_cluster_id
+from dqlite_py.cluster.machine_survey import survey_with_token
+from dqlite_py.cluster.survey import Reply
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.config.data_directory import followed_address
+from dqlite_py.config.parsing import parse_hex_ids
 from dqlite_py.errors import StartRefused
+from dqlite_py.server.known_places import stored_link_interface, stored_lookup_urls
 from dqlite_py.server.tls import join_tls_files
-from dqlite_py.system.escaping import printable
 
 POLL_INTERVAL_S: Final = 1.0
 START_ATTEMPTS: Final = 3  # a start can fail because another machine is joining at that moment
-_MAX_PARALLEL_QUERIES: Final = 16
 
 
 class InstalledMachine:
     """The installed service, and the k3s server that uses it."""
 
     def __init__(
-        self, layout: Layout, config: ServerConfig, token: ClusterToken, timeout_s: float, ignored: Sequence[str] = ()
+        self, layout: Layout, config: ServerConfig, token: ClusterToken, timeout_s: float, flags: Sequence[str] = ()
     ) -> None:
         self.layout = layout
         self.config = config
@@ -50,7 +51,9 @@ class InstalledMachine:
         self.holds = Holds(layout)
         self.k3s = _own_k3s(layout, config)
         self._timeout_s = timeout_s
-        self._ignored = ignored
+        given = Flags(tuple(flags))
+        self._ignored = given.items("cluster-reset-ignore")
+        self.replaced_ids = parse_hex_ids("replace", given.value("cluster-reset-replace"))
         self._conditions: set[str] = set()
         self._deadline_s = 0.0
 
@@ -63,6 +66,8 @@ class InstalledMachine:
             is_k3s_running=self.k3s is not None and is_service_running(K3S_UNIT),
             is_held=self.layout.unit in self.holds.held_units(),
             progress=self.holds.load(),
+            member_id=member_files.member_id(self.directory),
+            dismissal=recorded_dismissal(self.directory),
         )
 
     def save(self, progress: Progress) -> None:
@@ -134,29 +139,12 @@ class InstalledMachine:
     def observe(self, peers: Sequence[Peer]) -> Sequence[Observation]:
         """Contact members in parallel. The server's own check decides about those in ``--ignore``."""
         wanted = [peer for peer in peers if {peer.name, f"{peer.member_id:x}"}.isdisjoint(self._ignored)]
-        with ThreadPoolExecutor(_MAX_PARALLEL_QUERIES) as pool:
-            return list(pool.map(self._observe_peer, wanted))
+        return observe_peers(self.survey, wanted, stored_lookup_urls(str(self.directory)), self.replaced_ids)
 
-    def _observe_peer(self, peer: Peer) -> Observation:
-        stopped = Observation(printable(peer.name), next(iter(peer.client_urls), "URL"))
-        url = next(filter(accepts_connections, peer.peer_urls), None)
-        if url is None:
-            return stopped
-        # A server without the installer's certificates reports its cluster only at its client port.
-        status = announcements.query(url, self.token)
-        cluster_id = status.get("cluster_id", 0) if status else self.observe_server(peer.client_urls).cluster_id
-        announcement = announcements.announcement_in(status)
-        return replace(stopped, is_listening=True, cluster_id=cluster_id, announcement=announcement)
-
-    def observe_server(self, urls: Sequence[str]) -> Observation:
-        """Return the cluster of the first server that responds at one of these client URLs."""
-        unknown = Observation("", ",".join(urls))
-        try:
-            cluster_id = asyncio.run(fetch_cluster_id(urls, self.token, join_tls_files(self.config.security)))
-        except StartRefused as error:
-            return replace(unknown, problem=error.reason)
-        problem = "" if cluster_id else f"{unknown.url} is not a member of a cluster yet"
-        return replace(unknown, is_listening=True, cluster_id=cluster_id, problem=problem)
+    def survey(self, urls: Iterable[str]) -> list[Reply]:
+        """Ask client or peer URLs with the service's credentials."""
+        interface = stored_link_interface(str(self.directory))
+        return survey_with_token(urls, self.token, join_tls_files(self.config.security), interface)
 
     def announcing(self, announcement: Announcement) -> AbstractContextManager[None]:
         """Respond at the service's peer and client ports."""
@@ -173,10 +161,10 @@ class InstalledMachine:
             raise StartRefused(reason=f"gave up after waiting {self._timeout_s:g} s (--timeout) for {condition}")
         time.sleep(POLL_INTERVAL_S)
 
-    def running_members(self) -> list[dict[str, Any]]:
+    def running_members(self) -> list[Peer]:
         """Return the service's member list; [] unless it runs and has the installer's certificates."""
-        status = announcements.query(self.current_url(self.config.member.advertise_peer_urls), self.token)
-        return list(status["members"]) if status.get("cluster_id") == member_files.cluster_id(self.directory) else []
+        (reply,) = survey_with_token([local_url(self.config.member.listen_peer_urls)], self.token)
+        return members_in(reply) if reply.status.get("cluster_id") == member_files.cluster_id(self.directory) else []
 
     def current_url(self, advertised: Sequence[str]) -> str:
         """Return the first of this member's configured URLs, with the address to which it has moved since."""
@@ -188,6 +176,12 @@ class InstalledMachine:
         """Return the command that rejoins the server at ``url``, by default this one."""
         url = url or self.current_url(self.config.member.advertise_client_urls)
         return f"dqlite-py service rejoin{self.layout.option} --server {shlex.quote(url)}"
+
+
+def local_url(listen_urls: Sequence[str]) -> str:
+    """Return a URL that leads to this machine's server. The advertised one of a clone may lead to its original."""
+    endpoint = min((Endpoint.parse("", url) for url in listen_urls), key=lambda one: one.is_unix)
+    return str(replace(endpoint, host="localhost") if endpoint.is_wildcard else endpoint)
 
 
 def _own_k3s(layout: Layout, config: ServerConfig) -> K3s | None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from dqlite_py.backup.rollback import finish_in_place_restore
 from dqlite_py.cli.recovery.decisions import Peer
+from dqlite_py.cluster.lineage import load_lineage
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import IDENTITY_FILE, RESET_FILE, ROLLBACK_FILE, DataDir
 from dqlite_py.server.rollback_command import last_known_members
@@ -30,16 +31,23 @@ def cluster_id(directory: Path) -> int:
     return _id_in(next((record for record in records if identity and record.get("done") is False), identity))
 
 
+def member_id(directory: Path) -> int:
+    """Return the member's id; 0 if unknown."""
+    return _id_in(state_file(directory, IDENTITY_FILE), "member_id")
+
+
 def former_cluster_ids(directory: Path) -> set[int]:
     """Return the ids of the clusters that this machine has left by a reset, a rollback or a rejoin."""
     recorded = {int(text, 16) for text in state_file(directory, RESET_FILE).get("former", ())}
+    lineage = load_lineage(DataDir(OsDisk(), str(directory), release=lambda: None), cluster_id(directory))
+    recorded |= {branch.cluster_id for branch in lineage.branches}
     places = filter(Path.is_dir, (directory, *directory.glob("before-rejoin-*")))
     return (recorded | {_id_in(state_file(place, IDENTITY_FILE)) for place in places}) - {0, cluster_id(directory)}
 
 
-def _id_in(fields: dict[str, Any]) -> int:
+def _id_in(fields: dict[str, Any], name: str = "cluster_id") -> int:
     try:
-        return int(fields["cluster_id"], 16)
+        return int(fields[name], 16)
     except (KeyError, TypeError, ValueError):
         return 0
 

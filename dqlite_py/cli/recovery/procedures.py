@@ -81,7 +81,7 @@ class Destination(Protocol):
         """Contact the server that the operator has named."""
 
     def check(self, server: Observation) -> None:
-        """Raise StartRefused if this machine has no room for the cluster's data."""
+        """Raise StartRefused if this machine cannot become a member."""
 
     def prepare_join(self) -> None:
         """Set the stopped service's data aside, so that its next start joins."""
@@ -157,13 +157,15 @@ def _require_only_cluster(machine: Machine, progress: Progress) -> None:
 
 
 def _second_recovery(machine: Machine, rival: Observation) -> StartRefused:
+    alternative = ""
     if rival.announcement:
         state = f"`service {rival.announcement.operation}` is running on {rival.name}"
     else:
         state = f"{rival.name} already belongs to the new cluster {rival.cluster_id:x}"
+        alternative = f". To stop that cluster and give up its newer writes instead, add --replace {rival.cluster_id:x}"
     return StartRefused(
         reason=f"{state}, and only one machine may be reset or restored. On this one, run "
-        f"`{machine.rejoin_command(rival.url)}`"
+        f"`{machine.rejoin_command(rival.url)}`{alternative}"
     )
 
 

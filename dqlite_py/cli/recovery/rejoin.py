@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from typing import Final
 
 from dqlite_py.cli.installer.old_data import set_aside
 from dqlite_py.cli.installer.steps import say
-from dqlite_py.cli.recovery import announcements, member_files
-from dqlite_py.cli.recovery.decisions import Observation
-from dqlite_py.cli.recovery.machine import InstalledMachine
+from dqlite_py.cli.recovery.decisions import Observation, require_free_place
+from dqlite_py.cli.recovery.machine import InstalledMachine, local_url
+from dqlite_py.cli.recovery.observations import observe_server
 from dqlite_py.cli.recovery.unit_settings import make_joiner
 from dqlite_py.cli.service_unit import SystemdUnit
 from dqlite_py.errors import StartRefused
@@ -27,16 +26,15 @@ class RecoveredCluster:
 
     def observe(self) -> Observation:
         """Look for another cluster, and otherwise for a command that is creating one."""
-        machine, urls = self._machine, self._machine.config.join.server
-        server = machine.observe_server(urls)
-        for url in urls if server.cluster_id in (0, member_files.cluster_id(machine.directory)) else ():
-            if announcement := announcements.announcement_in(announcements.query(url, machine.token)):
-                return replace(server, announcement=announcement, problem="")
-        return server
+        machine, config = self._machine, self._machine.config
+        own_url = local_url(config.member.listen_client_urls)
+        return observe_server(machine.survey, machine.state(), own_url, config.join.server)
 
     def check(self, server: Observation) -> None:
-        """Check that the new data fits beside the old, as far as its size is known."""
-        directory = self._machine.directory
+        """Check that the name and the address are free, and that the new data fits, as far as its size is known."""
+        directory, own = self._machine.directory, self._machine.config.member
+        # A server that follows its address joins with the one that its machine has then.
+        require_free_place(own.name, "" if own.follows_address else own.advertise_peer_urls[0], server)
         needed_bytes = _NEW_MEMBER_BYTES + (server.announcement.data_bytes if server.announcement else 0)
         if directory.exists() and shutil.disk_usage(directory).free < needed_bytes:
             raise StartRefused(

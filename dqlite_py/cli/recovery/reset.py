@@ -31,7 +31,7 @@ class Reset:
 
     def check(self, _progress: Progress, /) -> None:
         """Validate the flags. The server also refuses a cluster of one, but only after it was stopped."""
-        if len(self._machine.running_members()) == 1:
+        if len(self._machine.running_members()) == 1 and not self._machine.replaced_ids:
             raise StartRefused(reason="this server is already the only voter of its cluster, so no reset is needed")
         self._server.run([*self._flags, "--check-config"])
 

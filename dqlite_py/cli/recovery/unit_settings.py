@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer.flags import read_flags
+from dqlite_py.cli.installer.flags import Flags, read_flags
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.process import read_settings_file
@@ -70,7 +71,7 @@ def joining_config(layout: Layout, unit: SystemdUnit, server: str) -> ServerConf
     """
     is_generated = has_generated_command(layout, unit)
     if server and is_generated:
-        return load_config(unit, [*_without(_ROLE, unit.flags), f"--server={server}"])
+        return load_config(unit, [*_without(_ROLE, unit.flags), f"--server={server}", *_default_name(layout, unit)])
     config = load_config(unit, unit.flags)
     wanted = {str(Endpoint.parse("server", url)) for url in server.split(",") if url}
     if config.join.server and wanted <= {*config.join.server}:
@@ -84,6 +85,14 @@ def joining_config(layout: Layout, unit: SystemdUnit, server: str) -> ServerConf
     )
 
 
+def _default_name(layout: Layout, unit: SystemdUnit) -> list[str]:
+    """Return the flag with the present host name, if the unit's is a default. A clone has that of its original."""
+    is_default = Flags(tuple(unit.flags)).only("name") and not read_flags(layout.flags_file).only(
+        "name|initial-cluster"
+    )
+    return [f"--name={socket.gethostname()}"] if is_default else []
+
+
 def make_joiner(layout: Layout, unit: SystemdUnit, config: ServerConfig) -> None:
     """Rewrite the service's flags so that the server joins a cluster instead of creating one.
 
@@ -95,9 +104,10 @@ def make_joiner(layout: Layout, unit: SystemdUnit, config: ServerConfig) -> None
     role = f"--server={','.join(config.join.server)}"
     saved = [role, *_without(_ROLE, layout.flags_file.read_text().splitlines())]
     _replace(layout.flags_file, saved)
-    lines = _without(_ROLE, unit.path.read_text().splitlines())
+    name = _default_name(layout, unit)
+    lines = _without(f"{_ROLE}|name" if name else _ROLE, unit.path.read_text().splitlines())
     command = next(number for number, line in enumerate(lines) if line.startswith("ExecStart="))
-    lines.insert(command + 1, f'    "{role.replace("%", "%%")}" \\')
+    lines[command + 1 : command + 1] = (f'    "{word.replace("%", "%%")}" \\' for word in (role, *name))
     _replace(unit.path, lines)
     systemctl("daemon-reload")
 

@@ -1,0 +1,50 @@
+"""The addresses and credentials for a member's surveys, from its settings and its data directory."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from dqlite_py.cluster.survey import Surveyor, ask_as_peer, ask_before_tls
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config import Endpoint
+from dqlite_py.config.settings import MemberConfig
+from dqlite_py.replica.network.discovery import LOOKUP_URLS_FILE
+from dqlite_py.seams import Network
+from dqlite_py.server.address_follower import INTERFACE_FILE
+from dqlite_py.server.tls import ServerTls
+from dqlite_py.system.network import TcpNetwork
+
+
+def member_surveyor(token: ClusterToken, tls: ServerTls, network: Network) -> Surveyor:
+    """Return a surveyor for peer URLs. With the operator's own certificates, it sends nothing outside TLS."""
+    return Surveyor(network, token, [ask_before_tls, ask_as_peer] if tls.enrollment else [ask_as_peer])
+
+
+def stopped_member_network(directory: str, tls: ServerTls) -> TcpNetwork:
+    """Return the network of a member that does not run, in which link-local addresses work too."""
+    network = TcpNetwork(tls.peer_tls)
+    network.link_interface = stored_link_interface(directory)
+    return network
+
+
+def stored_link_interface(directory: str) -> str:
+    """Return the interface that the member's address belongs to, or "" if it does not follow its address."""
+    with suppress(OSError, ValueError):  # the file is a hint
+        return Path(directory, INTERFACE_FILE).read_text().strip()
+    return ""
+
+
+def stored_lookup_urls(directory: str) -> dict[int, tuple[str, ...]]:
+    """Return the URLs with the other members' link-local addresses and host names, by member id."""
+    with suppress(OSError, ValueError, TypeError, AttributeError):  # the file is a hint
+        document = json.loads(Path(directory, LOOKUP_URLS_FILE).read_bytes())
+        return {int(one, 16): tuple(map(str, urls)) for one, urls in document.items()}
+    return {}
+
+
+def virtual_ip_urls(own: MemberConfig) -> tuple[str, ...]:
+    """Return this member's peer URL with each floating address in place of its own."""
+    return tuple(str(replace(Endpoint.parse("", own.advertise_peer_urls[0]), host=ip)) for ip in own.excluded_addresses)
