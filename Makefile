@@ -178,6 +178,7 @@ sim: $(DEV)
 	$(BIN)/python -m tests.simulation --mixed --first=$(FIRST_SEED) $(SIM)
 	$(BIN)/python -m tests.simulation.restored_disks $(FIRST_SEED) 50
 	$(BIN)/python -m tests.simulation.sick_machines --first=$(FIRST_SEED) --seeds=50
+	$(BIN)/python -m tests.operators --first=$(FIRST_SEED)
 
 alchemy: $(DEV)
 	$(BIN)/python -m tests.alchemy --members 3 -rs

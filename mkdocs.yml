@@ -104,6 +104,7 @@ nav:
           - restore-keys.md
           - point-in-time-recovery.md
           - disaster-recovery.md
+          - conflicts.md
           - recovery-by-hand.md
       - Security:
           - security.md

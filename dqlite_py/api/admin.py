@@ -15,7 +15,7 @@ from dqlite_py.api import backup_health
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
-from dqlite_py.cluster.presence import PROCESS_ID
+from dqlite_py.cluster.presence import own_process_id
 from dqlite_py.cluster.rival_tracker import Conflict
 from dqlite_py.errors import NoLeader, ReadInterrupted, ReadOvertaken
 from dqlite_py.pb import admin_pb2 as pb
@@ -93,7 +93,7 @@ class AdminHandlers:
         held = await asyncio.to_thread(_held, self.excluded_addresses) if self.excluded_addresses else ()
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
-            process_id=PROCESS_ID,
+            process_id=own_process_id(),
             excluded_addresses=self.excluded_addresses,
             held_addresses=held,
             conflicts=[pb.Conflict(**one._asdict()) for one in self.list_conflicts()],

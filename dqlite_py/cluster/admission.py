@@ -26,7 +26,7 @@ from dqlite_py.cluster.join_protocol import (
     join_request_error,
 )
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, derive_probe_key, serve_probe
-from dqlite_py.cluster.presence import PROCESS_ID
+from dqlite_py.cluster.presence import own_process_id
 from dqlite_py.cluster.promotion import MIN_STABLE_S, has_ever_served_clients, ping_member
 from dqlite_py.cluster.refusals import RecentRefusals
 from dqlite_py.cluster.survey import SurveyResponder, serve_survey
@@ -219,7 +219,7 @@ class JoinService:
             proof=self._prover(token).member_challenge_proof(nonces),
             peer_urls=[url for one in self._replica.members() if one.id == own for url in one.peer_urls],
             admits_read_replicas=True,
-            process_id=PROCESS_ID,
+            process_id=own_process_id(),
         )
 
     async def redeem(self, request: join_pb2.RedeemRequest, _call: object = None) -> join_pb2.RedeemResponse:

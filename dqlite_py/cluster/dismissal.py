@@ -67,7 +67,7 @@ class Dismissal:
         if self.own and self.is_clone:
             text = f"its data is a clone: another machine runs as member {printable(self.own.name)}"
         elif not self.is_removal:
-            text = f"its member was removed by a reset or a rollback, and cluster {self.successor_id:x} goes on"
+            text = f"cluster {self.successor_id:x} has taken the place of its own after a reset or a rollback"
         else:
             text = "its member was removed from the cluster"
         if self.own and self.has_own_writes:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final, NamedTuple
 
-PROCESS_ID: Final = secrets.token_hex(16)
-"""Identifies this process. It is never stored, so a copy of the disk does not share it."""
+_NONCE: Final = secrets.token_hex(16)
+
+
+def own_process_id() -> str:
+    """Return the random id of this process. Neither a copy of the disk nor a forked process shares it."""
+    return f"{_NONCE}-{os.getpid()}"
 
 
 class LogPosition(NamedTuple):

@@ -15,6 +15,8 @@ from dqlite_py.system.escaping import printable
 
 MIN_INTERVAL_S: Final = 2.0
 MAX_INTERVAL_S: Final = 60.0
+RIVAL_INTERVAL_S: Final = 10.0  # for a running rival, so that its report ends soon after it has stopped
+YIELD_TIME_S: Final = 15.0  # a rival that should stop is reported only if it still runs after this time
 YOUTH_S: Final = 60.0  # machines that are switched on together start within this time
 STALE_AFTER_S: Final = 180.0  # systemd starts a dismissed server every minute, and it reports each time
 FORGET_AFTER_S: Final = 86_400.0
@@ -50,6 +52,7 @@ class _Sighting(NamedTuple):
     url: str
     at_s: float
     member_ids: tuple[int, ...]  # this cluster's members at that time
+    reported_from_s: float
 
 
 class RivalTracker:
@@ -98,7 +101,7 @@ class RivalTracker:
         once += around.virtual_urls if now_s < YOUTH_S else ()
         running = [one.url for one in self._sightings.values() if one.url and not one.other.is_dismissed]
         wanted = [*expected, *around.twin_urls, *running, *(url for url in once if url not in self._settled_urls)]
-        return self._take_due(wanted, now_s)
+        return self._take_due(wanted, running, now_s)
 
     def _remember_own_urls(self, own: Presence) -> None:
         """A sole voter has no peer that could notice its clone, so the clone must know where the original was."""
@@ -108,14 +111,16 @@ class RivalTracker:
             others = tuple(url for url in self.lineage.urls if url not in self._own_urls)
             self.lineage = replace(self.lineage, urls=others)
 
-    def _take_due(self, wanted: Sequence[str], now_s: float) -> list[str]:
+    def _take_due(self, wanted: Sequence[str], urgent: Collection[str], now_s: float) -> list[str]:
         self._schedule = {url: self._schedule.get(url, (now_s, MIN_INTERVAL_S)) for url in wanted}
         due = {url: interval_s for url, (due_s, interval_s) in self._schedule.items() if due_s <= now_s}
-        self._schedule |= {url: (now_s + wait_s, min(2 * wait_s, MAX_INTERVAL_S)) for url, wait_s in due.items()}
+        for url, wait_s in due.items():
+            longest_s = RIVAL_INTERVAL_S if url in urgent else MAX_INTERVAL_S
+            self._schedule[url] = now_s + min(wait_s, longest_s), min(2 * wait_s, longest_s)
         return list(due)
 
     def _forget_sightings(self, around: Surroundings, now_s: float) -> None:
-        for key, (other, _, at_s, earlier) in list(self._sightings.items()):
+        for key, (other, _, at_s, earlier, _) in list(self._sightings.items()):
             joined = (one for one in around.members if one.id not in earlier)
             has_rejoined = any(one.name == other.name or one.peer_urls == other.peer_urls for one in joined)
             if has_rejoined or now_s - at_s > (FORGET_AFTER_S if other.is_dismissed else STALE_AFTER_S):
@@ -123,7 +128,9 @@ class RivalTracker:
 
     def on_reply(self, own: Presence, url: str, other: Presence | None, now_s: float) -> None:
         """Process the result of asking one of the due URLs."""
-        self._sightings = {key: one for key, one in self._sightings.items() if one.other.is_dismissed or one.url != url}
+        for key, one in list(self._sightings.items()):
+            if one.url == url and not one.other.is_dismissed and (other is None or key != _key(other)):
+                del self._sightings[key]
         if other is None:
             return
         kind = relation(own, other)
@@ -148,10 +155,11 @@ class RivalTracker:
         kind = relation(own, other)
         if kind is Relation.NONE and other.cluster_id == own.cluster_id:
             self.lineage = merged(self.lineage, other.lineage)
-        self._sightings.pop(_key(other), None)
+        earlier = self._sightings.pop(_key(other), None)
         is_conflict = may_lack_writes(own, other) if other.is_dismissed else kind is not Relation.NONE
         if is_conflict and len(self._sightings) < MAX_SIGHTINGS:
-            self._sightings[_key(other)] = _Sighting(other, url, now_s, own.member_ids)
+            from_s = earlier.reported_from_s if earlier else now_s + YIELD_TIME_S * (kind is not Relation.FORK)
+            self._sightings[_key(other)] = _Sighting(other, url, now_s, own.member_ids, from_s)
 
     def dismissal(self, own: Presence, around: Surroundings, last_write: LogPosition) -> Dismissal:
         """Return the record for this member, which has stopped. ``last_write`` is the last write in its log."""
@@ -168,8 +176,8 @@ class RivalTracker:
         """Return what the operator must decide."""
         return [
             _stranded(own, other, now_s - at_s > STALE_AFTER_S) if other.is_dismissed else _running(own, other, url)
-            for other, url, at_s, _ in self._sightings.values()
-            if other.is_dismissed or other.is_sole_voter or relation(own, other) is not Relation.REMOVED
+            for other, url, at_s, _, from_s in self._sightings.values()
+            if other.is_dismissed or (at_s >= from_s and relation(own, other) is not Relation.NONE)
         ]
 
 

@@ -44,7 +44,7 @@ def _within_cluster(own: Presence, other: Presence) -> Relation:
     if other.member_id == own.member_id:
         return Relation.TWIN if other.process_id else Relation.NONE
     if own.member_id in other.removed_ids:
-        return Relation.REMOVER
+        return Relation.FORK if other.member_id in own.removed_ids else Relation.REMOVER
     if other.member_id in own.removed_ids:
         return Relation.REMOVED
     # Of two voters with one history, the later has applied the addition of the earlier.

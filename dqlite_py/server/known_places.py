@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -11,10 +10,11 @@ from dqlite_py.cluster.survey import Surveyor, ask_as_peer, ask_before_tls
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.config.settings import MemberConfig
-from dqlite_py.replica.network.discovery import LOOKUP_URLS_FILE
+from dqlite_py.replica.network.discovery import load_lookup_urls
 from dqlite_py.seams import Network
 from dqlite_py.server.address_follower import INTERFACE_FILE
 from dqlite_py.server.tls import ServerTls
+from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.network import TcpNetwork
 
 
@@ -39,9 +39,8 @@ def stored_link_interface(directory: str) -> str:
 
 def stored_lookup_urls(directory: str) -> dict[int, tuple[str, ...]]:
     """Return the URLs with the other members' link-local addresses and host names, by member id."""
-    with suppress(OSError, ValueError, TypeError, AttributeError):  # the file is a hint
-        document = json.loads(Path(directory, LOOKUP_URLS_FILE).read_bytes())
-        return {int(one, 16): tuple(map(str, urls)) for one, urls in document.items()}
+    with suppress(OSError):  # the file is a hint, and a rollback must work on a damaged disk
+        return load_lookup_urls(OsDisk(), directory)
     return {}
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.dismissal import Dismissal, load_dismissal
 from dqlite_py.cluster.lineage import lineage_after_reset, load_lineage, store_lineage
-from dqlite_py.cluster.presence import PROCESS_ID, LogPosition, Presence
+from dqlite_py.cluster.presence import LogPosition, Presence, own_process_id
 from dqlite_py.cluster.survey import Reply, locate
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig
@@ -58,7 +58,7 @@ class ResetSurvey:
         network = known_places.stopped_member_network(datadir.path, tls)
         self._surveyor = replace(known_places.member_surveyor(token, tls, network), connect_timeout_s=PROBE_TIMEOUT_S)
         lineage = load_lineage(datadir, identity.cluster_id, resets.former_cluster_ids(datadir))
-        self._own = Presence(identity.cluster_id, identity.member_id, PROCESS_ID, lineage=lineage)
+        self._own = Presence(identity.cluster_id, identity.member_id, own_process_id(), lineage=lineage)
         self._dismissal = Dismissal()
         with suppress(CorruptFile):  # a rollback must work on damaged data
             self._dismissal = load_dismissal(datadir) or self._dismissal

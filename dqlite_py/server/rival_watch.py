@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from dqlite_py.cluster.dismissal import Dismissal, record_dismissal
 from dqlite_py.cluster.lineage import load_lineage, store_lineage
-from dqlite_py.cluster.presence import PROCESS_ID, LogPosition, Presence
+from dqlite_py.cluster.presence import LogPosition, Presence, own_process_id
 from dqlite_py.cluster.rival_tracker import MIN_INTERVAL_S, Conflict, RivalTracker, Surroundings
 from dqlite_py.cluster.survey import Surveyor
 from dqlite_py.config import ServerConfig
@@ -110,7 +110,7 @@ class RivalWatch:
         own = Presence(
             identity.cluster_id,
             identity.member_id,
-            PROCESS_ID,
+            own_process_id(),
             self._config.member.name,
             identity.peer_urls,
             self._client_urls(),

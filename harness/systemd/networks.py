@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+
 from harness.systemd.machine import SystemdMachine
 
 GATEWAY = "10.0.0.250"  # nothing has this address
@@ -32,6 +35,19 @@ def connect(machine: SystemdMachine, address: str) -> None:
         ip link set eth0 up
         ip route replace default via {GATEWAY}
     """)
+
+
+def boot_clone(original: SystemdMachine, clone: SystemdMachine) -> None:
+    """Switch both machines off, copy the disk, and boot them again with their own names and addresses."""
+    places = [(one, address_of(one)) for one in (original, clone)]
+    cut_power(original)
+    cut_power(clone)
+    shutil.rmtree(clone.path)
+    subprocess.run(["cp", "--archive", original.path, clone.path], check=True)
+    for machine, address in places:
+        connect(machine, address)
+        machine.boot()
+        original.wait_until_ready()
 
 
 def replace_hardware(machine: SystemdMachine) -> None:

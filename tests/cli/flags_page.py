@@ -14,7 +14,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "flags.md"
 
 OWN = (
     *("cluster-init", "cluster-reset", "server", "token", "token-file"),
-    *("cluster-reset-restore-path", "cluster-reset-ignore"),
+    *("cluster-reset-restore-path", "cluster-reset-ignore", "cluster-reset-replace"),
     *("restore-until", "restore-revision", "restore-timeline", "restore-identity"),
     *("restore", "bump-revision", "mark-compacted"),
     *("sql-statement-timeout", "sql-query-timeout", "sql-idle-timeout", "sql-memory-limit"),

@@ -3,6 +3,8 @@ from __future__ import annotations
 import asyncio
 import random
 
+import pytest
+
 from dqlite_py.peers.contract import TransportLimits
 from dqlite_py.raft.messages import Message, MessageKind
 from tests.kit.simulation.loop import run_virtual
@@ -254,7 +256,29 @@ def test_a_changed_peer_url_moves_the_connection() -> None:
     run_virtual(main)
 
 
-def test_two_processes_with_one_member_id_are_reported_once() -> None:
+def test_a_second_process_with_a_members_id_is_refused_until_the_first_has_ended() -> None:
+    async def main() -> None:
+        net = network()
+        one, two = SimMember(net, 1, [2]), SimMember(net, 2, [])
+        copy = SimMember(net, 1, [2], life=1, at="elsewhere:2380")
+        async with running(two, one) as (_, original):
+            await one.until_connected()
+            async with running(copy):
+                await asyncio.sleep(30)
+                assert (one.handler.connected, copy.handler.connected) == ([2], [])
+                assert copy.transport.twin_urls() == list(one.transport.identity.peer_urls)
+                original.cancel()
+                await copy.until_connected()
+                assert copy.transport.twin_urls() == []
+
+    run_virtual(main)
+
+
+def test_two_processes_of_an_older_release_with_one_member_id_are_reported_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dqlite_py.peers.transport.replace", lambda identity, **_: identity)  # no ``is_running``
+
     async def main() -> None:
         net = network()
         one = SimMember(net, 1, [2])

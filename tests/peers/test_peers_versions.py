@@ -63,7 +63,9 @@ def test_members_exchange_peer_info() -> None:
         one, two = SimMember(net, 1, [2]), SimMember(net, 2, [1])
         async with running(one, two):
             await one.until_connected()
-            assert one.transport.peer_infos() == {2: PeerInfo(NEWEST, "1.2", (f"http://{address(2)}",), "3.2")}
+            assert one.transport.peer_infos() == {
+                2: PeerInfo(NEWEST, "1.2", (f"http://{address(2)}",), "3.2", settles_twins=True)
+            }
 
     run_virtual(main)
 
@@ -222,7 +224,7 @@ def test_more_urls_than_a_hello_holds_are_left_out() -> None:
             met = two.transport.peer_infos()
             assert (len(met[1].peer_urls), met[3]) == (
                 1,
-                PeerInfo(SUPPORTED_VERSIONS.highest, "1.3", sqlite_version="3.3"),
+                PeerInfo(SUPPORTED_VERSIONS.highest, "1.3", sqlite_version="3.3", settles_twins=True),
             )
 
     run_virtual(main)

@@ -21,7 +21,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "backup": "backup",
     "cli": "cli config backup",
     "client": "client",
-    "cluster": "cluster",
+    "cluster": "cluster operators",
     "concurrency": "concurrency",
     "config": "config",
     "crc32.py": "test_crc32.py journal",

@@ -14,10 +14,18 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import CallRouter
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S
-from dqlite_py.seams import replace_file
+from dqlite_py.seams import Disk, replace_file
 
 KNOWN_ADDRESSES_CALL: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
 LOOKUP_URLS_FILE: Final = "lookup-urls.json"  # {member id: [URL, ...]}; only a hint, so it may be missing
+
+
+def load_lookup_urls(disk: Disk, directory: str) -> dict[int, tuple[str, ...]]:
+    """Return the stored URLs with the other members' link-local addresses and host names, by member id. Blocks."""
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):  # handshakes replace a damaged file
+        document = json.loads(disk.read(f"{directory}/{LOOKUP_URLS_FILE}"))
+        return {int(one, 16): tuple(map(str, urls)) for one, urls in document.items()}
+    return {}
 
 
 class PeerAddressDiscovery:
@@ -36,7 +44,9 @@ class PeerAddressDiscovery:
 
     async def run(self) -> None:
         """Search every few seconds while any member is unreachable, until cancelled."""
-        self._lookup_urls = await self._env.file_worker.run(self._load)
+        self._lookup_urls = await self._env.file_worker.run(
+            lambda: load_lookup_urls(self._env.disk, self._env.directory)
+        )
         self._env.tasks.spawn(self._remember_lookup_urls())
         transport = self._transport
         while True:
@@ -76,12 +86,6 @@ class PeerAddressDiscovery:
                 stored = self._lookup_urls
             except DiskFull:
                 await asyncio.sleep(UNREACHABLE_GRACE_S)
-
-    def _load(self) -> dict[int, tuple[str, ...]]:
-        with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):  # handshakes replace a damaged file
-            document = json.loads(self._env.disk.read(self._path))
-            return {int(one, 16): tuple(map(str, urls)) for one, urls in document.items()}
-        return {}
 
     def _store(self) -> None:
         document = {f"{one:x}": urls for one, urls in self._lookup_urls.items()}

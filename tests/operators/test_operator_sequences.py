@@ -1,0 +1,41 @@
+"""A sample of the operators' sequences, and proof that their rules need the product's guards."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.operators.sequences import ACTIONS, run_seed
+
+
+@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.long)])
+def test_no_sequence_of_operators_actions_breaks_a_rule(seed: int) -> None:
+    done = sum((run_seed(1000 * seed + number) for number in range(100 if seed < 2 else 1000)), Counter())
+    assert set(done) == set(ACTIONS)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("guard", "result", "actions", "rule"),
+    [
+        ("cluster.rival_tracker.RivalTracker.due_urls", [], ("clone", "move"), "rule 1"),
+        ("cluster.dismissal.may_lack_writes", False, ("reset", "rollback"), "rule 2"),
+        ("cluster.rival_tracker.may_lack_writes", False, ("reset", "rollback"), "rule 2"),
+        ("server.reset_safety._not_asked", "", ("reset", "rollback"), "rule 3"),
+        ("cluster.dismissal.Dismissal.remedy", "", ("clone", "move"), "rule 4"),
+    ],
+)
+def test_the_rules_notice_a_missing_guard(
+    guard: str, result: object, actions: tuple[str, ...], rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"dqlite_py.{guard}", lambda *_: result)
+    assert any(broken_rule(number, actions).startswith(rule) for number in range(300))
+
+
+def broken_rule(seed: int, actions: tuple[str, ...]) -> str:
+    try:
+        run_seed(seed, actions)
+    except AssertionError as error:
+        return str(error)
+    return ""
