@@ -106,7 +106,8 @@ def may_lack_writes(running: Presence, dismissed: Presence) -> bool:
     if kind is Relation.NONE or dismissed.last_write == LogPosition():
         return False
     if kind is Relation.PREDECESSOR and (branch := running.lineage.branch_from(dismissed.cluster_id)):
-        return dismissed.last_write > (branch.term, branch.log_index)
+        is_clone = dismissed.is_sole_voter or dismissed.member_id == branch.member_id  # its log cannot be compared
+        return is_clone or dismissed.last_write > (branch.term, branch.log_index)
     if running.cluster_id == dismissed.cluster_id:
         has_own_members = not {*dismissed.member_ids} <= {*running.member_ids, *running.removed_ids}
         return dismissed.is_sole_voter or (has_own_members and bool(running.voter_ids))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from enum import Enum
@@ -59,14 +59,20 @@ class Reply:
         return cls(url, Outcome.PRESENT, presence, is_listening=True, status=status or {})
 
 
-def locate(member_id: int, listed: Sequence[Reply], looked_up: Sequence[Reply]) -> Reply:
-    """Return the reply that says most about a member, among those of its listed URLs and of its lookup URLs.
+def locate(member_id: int, listed_urls: Iterable[str], replies: Sequence[Reply], known_ids: Collection[int]) -> Reply:
+    """Return the reply in which a member has proven its id, or else the most telling one at its listed URLs.
 
-    A host name may lead to any machine, so a lookup counts only if the member or a recovery command responds.
+    Other URLs, such as host names, may lead to any machine. If another member in ``known_ids`` has taken over a
+    listed address, the wanted one is not there.
     """
-    for reply in (*listed, *looked_up):
-        if reply.presence and (reply.presence.member_id == member_id or RECOVERY_FIELD in reply.status):
+    for reply in replies:
+        if reply.presence and reply.presence.member_id == member_id:
             return reply
+    by_url = {one.url: one for one in replies}
+    for one in replies:
+        if one.presence and one.presence.member_id in known_ids:
+            by_url[one.url] = Reply(one.url, Outcome.NO_ANSWER, detail="another member has this address now")
+    listed = (by_url[url] for url in listed_urls)
     return max(listed, key=lambda one: (bool(one.presence), one.is_listening, one.outcome is Outcome.NO_ANSWER))
 
 

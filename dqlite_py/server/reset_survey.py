@@ -70,8 +70,8 @@ class ResetSurvey:
         ``--cluster-reset-ignore`` names an unknown member.
         """
         ignored, replaced = self._ignored_ids(), self._config.reset.replaced_clusters
-        replies = {one.url: one for one in await self._surveyor.survey([*self._left_urls(), *self._further_urls()])}
-        found = [one.presence for one in replies.values() if one.presence]
+        replies = await self._surveyor.survey([*self._left_urls(), *self._further_urls()])
+        found = [one.presence for one in replies if one.presence]
         if objection := successor_refusal_reason(self._own, self._dismissal, found, replaced):
             raise StartRefused(reason=objection)
         probes = await asyncio.gather(*(self._probe(member, replies) for member in self._others))
@@ -107,9 +107,8 @@ class ResetSurvey:
             )
         return {ids[name] for name in self._config.reset.ignored_members}
 
-    async def _probe(self, member: Member, replies: dict[str, Reply]) -> MemberProbeResult:
-        listed = [replies[url] for url in self._listed_urls(member)]
-        reply = locate(member.id, listed, [replies[url] for url in self._lookup_urls.get(member.id, ())])
+    async def _probe(self, member: Member, replies: Sequence[Reply]) -> MemberProbeResult:
+        reply = locate(member.id, self._listed_urls(member), replies, [one.id for one in self._members])
         probe = first_result(member, reply, self._config.reset.replaced_clusters)
         if probe.state is ProbeOutcome.UNIDENTIFIED:
             probe = await self._read_log_extent(probe)

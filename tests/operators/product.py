@@ -132,8 +132,8 @@ def observe_server(site: Site, own: Machine, state: OwnState, url: str) -> Obser
 
 
 def observe_peers(site: Site, own: Machine, peers: Sequence[Peer], options: dict[str, str]) -> list[Observation]:
-    lookup_urls = own.data.lookup_urls if own.data else {}
-    return observations.observe_peers(partial(survey, site, own), peers, lookup_urls, _replaced(options))
+    data, ask = own.data, partial(survey, site, own)
+    return observations.observe_peers(ask, data.member_id, peers, data.lookup_urls, _replaced(options))
 
 
 def _replaced(options: dict[str, str]) -> tuple[int, ...]:
@@ -149,7 +149,7 @@ def decide_recovery(site: Site, own: Machine, options: dict[str, str], *, is_res
     replies = survey(site, own, [*left, *data.lineage.urls, *(one.peer_urls[0] for one in data.log.members)])
     found, probes = (
         [one.presence for one in replies if one.presence],
-        [_probe(site, own, one, options) for one in others],
+        [_probe(own, one, replies, options) for one in others],
     )
     refusal = reset_safety.successor_refusal_reason(state, data.dismissal, found, replaced)
     if not is_reset:
@@ -163,9 +163,8 @@ def decide_recovery(site: Site, own: Machine, options: dict[str, str], *, is_res
     return refusal, lineage_after_reset(state, left, replaced)
 
 
-def _probe(site: Site, own: Machine, member: Member, options: dict[str, str]) -> MemberProbeResult:
-    looked_up = survey(site, own, own.data.lookup_urls.get(member.id, ()))
-    reply = locate(member.id, survey(site, own, member.peer_urls), looked_up)
+def _probe(own: Machine, member: Member, replies: list[Reply], options: dict[str, str]) -> MemberProbeResult:
+    reply = locate(member.id, member.peer_urls, replies, [one.id for one in own.data.log.members])
     probe, other = reset_safety.first_result(member, reply, _replaced(options)), reply.presence
     if probe.state is ProbeOutcome.UNIDENTIFIED and (other.cluster_id, other.member_id) == (
         own.data.cluster_id,

@@ -34,9 +34,11 @@ def announcement_in(status: Mapping[str, Any]) -> Announcement | None:
 
 
 @contextmanager
-def announcing(announcement: Announcement, urls: Iterable[str], token: ClusterToken) -> Iterator[None]:
+def announcing(
+    announcement: Announcement, urls: Iterable[str], token: ClusterToken, member_id: int = 0
+) -> Iterator[None]:
     """Respond to queries at ``urls`` from another thread. Raises StartRefused if a port is in use."""
-    announcer = _Announcer(announcement, token)
+    announcer = _Announcer(announcement, token, member_id)
     with (
         asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner,
         closing(announcer),
@@ -53,7 +55,8 @@ def announcing(announcement: Announcement, urls: Iterable[str], token: ClusterTo
 
 
 class _Announcer:
-    def __init__(self, announcement: Announcement, token: ClusterToken) -> None:
+    def __init__(self, announcement: Announcement, token: ClusterToken, member_id: int) -> None:
+        self._member_id = member_id
         self._announcement = announcement
         self._token = token
         self._servers: list[asyncio.Server] = []
@@ -87,7 +90,7 @@ class _Announcer:
     def _response(self, request: EnrollmentFrame) -> EnrollmentFrame:
         if not enrollment.is_authentic(self._token, request):
             return enrollment.REJECTION_FRAME
-        fields: dict[str, Any] = {RECOVERY_FIELD: asdict(self._announcement)}
+        fields: dict[str, Any] = {RECOVERY_FIELD: asdict(self._announcement), "member_id": self._member_id}
         if RECOVERY_FIELD not in json.loads(request.body):
             fields = {"error": f"`service {self._announcement.operation}` is running there; wait until it has finished"}
         return enrollment.response_frame(self._token, request, fields)

@@ -139,7 +139,8 @@ class InstalledMachine:
     def observe(self, peers: Sequence[Peer]) -> Sequence[Observation]:
         """Contact members in parallel. The server's own check decides about those in ``--ignore``."""
         wanted = [peer for peer in peers if {peer.name, f"{peer.member_id:x}"}.isdisjoint(self._ignored)]
-        return observe_peers(self.survey, wanted, stored_lookup_urls(str(self.directory)), self.replaced_ids)
+        own_id, lookup_urls = member_files.member_id(self.directory), stored_lookup_urls(str(self.directory))
+        return observe_peers(self.survey, own_id, wanted, lookup_urls, self.replaced_ids)
 
     def survey(self, urls: Iterable[str]) -> list[Reply]:
         """Ask client or peer URLs with the service's credentials."""
@@ -148,8 +149,8 @@ class InstalledMachine:
 
     def announcing(self, announcement: Announcement) -> AbstractContextManager[None]:
         """Respond at the service's peer and client ports."""
-        own = self.config.member
-        return announcements.announcing(announcement, (*own.listen_peer_urls, *own.listen_client_urls), self.token)
+        urls = (*self.config.member.listen_peer_urls, *self.config.member.listen_client_urls)
+        return announcements.announcing(announcement, urls, self.token, member_files.member_id(self.directory))
 
     def wait(self, condition: str, advice: str = "") -> None:
         """Pause. The message is printed, and the timeout begins, once for each condition."""

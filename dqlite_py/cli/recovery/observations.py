@@ -12,14 +12,17 @@ from dqlite_py.system.escaping import printable
 
 
 def observe_peers(
-    survey: Survey, peers: Sequence[Peer], lookup_urls: Mapping[int, Sequence[str]], replaced_ids: Collection[int]
+    survey: Survey,
+    own_id: int,
+    peers: Sequence[Peer],
+    lookup_urls: Mapping[int, Sequence[str]],
+    replaced_ids: Collection[int],
 ) -> list[Observation]:
     """Return the state of other members. Those in a cluster that the operator gives up count as stopped."""
-    places = [(peer, lookup_urls.get(peer.member_id, ())) for peer in peers]
-    replies = {one.url: one for one in survey(url for peer, more in places for url in (*peer.peer_urls, *more))}
-    observations = []
-    for peer, more in places:
-        reply = locate(peer.member_id, [replies[url] for url in peer.peer_urls], [replies[url] for url in more])
+    replies = survey(url for peer in peers for url in (*peer.peer_urls, *lookup_urls.get(peer.member_id, ())))
+    observations, known_ids = [], {own_id, *(peer.member_id for peer in peers)} - {0}
+    for peer in peers:
+        reply = locate(peer.member_id, peer.peer_urls, replies, known_ids)
         if reply.is_listening and not reply.presence:  # without the installer's certificates, ask its client port
             reply = next((one for one in survey(peer.client_urls) if one.presence), reply)
         observations.append(_observation(peer, reply, replaced_ids))
