@@ -61,6 +61,7 @@ class Presence:
     name: str = ""
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
+    lookup_urls: tuple[str, ...] = ()  # empty unless it follows its address
     lineage: Lineage = field(default_factory=Lineage)
     parent_cluster_id: int = 0  # also set if the cluster was created from a backup
     member_ids: tuple[int, ...] = ()

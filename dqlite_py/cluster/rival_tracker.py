@@ -29,7 +29,7 @@ class Surroundings:
 
     members: Sequence[Member]
     connected: Collection[int]
-    lookup_urls: Mapping[int, Sequence[str]]  # they include this member's if it follows its address
+    lookup_urls: Mapping[int, Sequence[str]]
     twin_urls: Sequence[str] = ()  # where a peer says that this member is already running
     virtual_urls: Sequence[str] = ()  # the peer port at the virtual IP
 
@@ -65,6 +65,7 @@ class RivalTracker:
         self.lineage = lineage
         self.successor: Presence | None = None  # once this is set, the member must stop
         self._previous_urls = previous_urls
+        self._earlier_urls = {*previous_urls, *lineage.urls}
         self._first_log_end = log_end
         self._own_urls: Sequence[str] = ()
         self._is_displaced = False  # another process responds at its own URL
@@ -83,18 +84,17 @@ class RivalTracker:
 
     def due_urls(self, own: Presence, around: Surroundings, now_s: float) -> list[str]:
         """Return the URLs to ask now. There are none in a healthy cluster that has left no machine behind."""
-        lookup_urls = around.lookup_urls.get(own.member_id, ())
-        own_urls = (*own.peer_urls, *lookup_urls)
+        own_urls = (*own.peer_urls, *own.lookup_urls)
         if own_urls != self._own_urls:
             self._own_urls, self._schedule, self._settled_urls = own_urls, {}, set()
-        if lookup_urls:
+        if own.lookup_urls:
             self._remember_own_urls(own)
         self._forget_sightings(around, now_s)
         missing = {*own.member_ids} - {own.member_id, *around.connected}
         occupied = {*own_urls, *around.urls_of(around.connected)}
         expected = [*around.urls_of(missing), *(url for url in self.lineage.urls if url not in occupied)]
         # A clone with a fixed address has no former one, but its original responds at the present one.
-        once = [*own.peer_urls] if own.is_sole_voter and not lookup_urls else []
+        once = [*own.peer_urls] if own.is_sole_voter and not own.lookup_urls else []
         self._expected_urls = {*expected, *once}
         if self.lineage != Lineage():
             once += (one.peer_urls[0] for one in around.members if one.id in around.connected)
@@ -166,8 +166,9 @@ class RivalTracker:
         if own.member_id in own.removed_ids:
             return Dismissal()
         twin = self.successor if self.successor and relation(own, self.successor) is Relation.TWIN else None
-        if twin and own.has_moved and not twin.has_moved and last_write <= self._first_log_end:
-            last_write = LogPosition()  # this clone has written nothing since it left the original's address
+        is_fresh = twin and self._earlier_urls <= {*twin.peer_urls, *twin.lookup_urls} and own.has_moved
+        if is_fresh and last_write <= self._first_log_end:
+            last_write = LogPosition()  # all its writes are from the machine of its original
         urls = dict.fromkeys([*around.urls_of(own.member_ids), *self.lineage.urls, *around.virtual_urls])
         record = Dismissal(replace(own, is_dismissed=True, last_write=last_write), tuple(urls))
         return record.after_meeting(filter(None, [self.successor]))

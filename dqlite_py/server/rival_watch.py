@@ -114,6 +114,7 @@ class RivalWatch:
             self._config.member.name,
             identity.peer_urls,
             self._client_urls(),
+            identity.lookup_urls,
             parent_cluster_id=catalog.parent_cluster_id,
             member_ids=tuple(one.id for one in catalog.members),
             voter_ids=tuple(one.id for one in catalog.members if not one.is_learner),
@@ -126,7 +127,6 @@ class RivalWatch:
     def _surroundings(self) -> Surroundings:
         transport = self._view.transport
         lookup_urls = self._lookup_urls | {key: one.lookup_urls for key, one in transport.peer_infos().items()}
-        lookup_urls[self._view.member_id] = transport.identity.lookup_urls
         members = self._view.catalog.members
         return Surroundings(
             members, transport.connected_peers(), lookup_urls, transport.twin_urls(), self._virtual_urls

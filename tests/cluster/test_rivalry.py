@@ -62,10 +62,11 @@ def test_a_copy_that_was_reset_elsewhere_does_not_stop_the_cluster() -> None:
 
 def test_a_healthy_cluster_asks_nobody() -> None:
     members = [Member(number, f"n{number}", (f"https://n{number}:2380",), (), False) for number in (1, 2, 3)]
-    around = Surroundings(members, {2, 3}, {1: ["https://[fe80::1]:2380"]}, virtual_urls=["https://vip:2380"])
+    around = Surroundings(members, {2, 3}, {}, virtual_urls=["https://vip:2380"])
     tracker = RivalTracker(Lineage(urls=OWN.peer_urls), OWN.peer_urls, LogPosition())
-    assert tracker.due_urls(OWN, around, 100.0) == []
-    assert tracker.due_urls(OWN, replace(around, connected={2}), 102.0) == ["https://n3:2380"]
+    own = replace(OWN, lookup_urls=("https://[fe80::1]:2380",))
+    assert tracker.due_urls(own, around, 100.0) == []
+    assert tracker.due_urls(own, replace(around, connected={2}), 102.0) == ["https://n3:2380"]
 
 
 @pytest.mark.parametrize(

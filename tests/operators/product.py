@@ -50,8 +50,7 @@ def run_server(site: Site, own: Machine) -> None:
 def _watch(site: Site, own: Machine, tracker: RivalTracker) -> None:
     data, peers = own.data, site.peers(own)
     twins = [site.peers(peer).get(data.member_id, own) for peer in peers.values()]
-    lookup_urls = data.lookup_urls | {data.member_id: (own.lookup_url,)}
-    around = Surroundings(data.log.members, peers, lookup_urls, [one.peer_url for one in twins if one is not own])
+    around = Surroundings(data.log.members, peers, data.lookup_urls, [one.peer_url for one in twins if one is not own])
     for url in tracker.due_urls(_presence(site, own), around, _age_s(site, own)):
         state = _presence(site, own)
         tracker.on_reply(state, url, survey(site, own, [url], state)[0].presence, _age_s(site, own))
@@ -82,6 +81,7 @@ def _presence(site: Site, own: Machine) -> Presence:
         name,
         (own.peer_url,),
         (own.client_url,),
+        (own.lookup_url,),
         parent_cluster_id=data.parent_cluster_id,
         member_ids=ids,
         voter_ids=ids,
