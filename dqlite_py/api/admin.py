@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
@@ -26,7 +27,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
 from dqlite_py.sql.integrity_check import supervised_problems
 from dqlite_py.sqlite.statement_errors import StatementError
-from dqlite_py.system.interfaces import read_network
+from dqlite_py.system.interfaces import VIRTUAL_IP_DEVICE, read_network
 from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
@@ -90,7 +91,8 @@ class AdminHandlers:
         connections, certificates, backups and disk space.
         """
         replica = self.replica
-        held = await asyncio.to_thread(_held, self.excluded_addresses) if self.excluded_addresses else ()
+        may_hold = self.excluded_addresses or _has_virtual_ip_device()
+        held = await asyncio.to_thread(_held, self.excluded_addresses) if may_hold else ()
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
             process_id=own_process_id(),
@@ -200,10 +202,16 @@ def redact_description(described: pb.DescribeResponse) -> None:
         webhook.CopyFrom(WebhookStatus(state=webhook.state, lag_s=webhook.lag_s))
 
 
+def _has_virtual_ip_device() -> bool:
+    return os.path.exists(f"/sys/class/net/{VIRTUAL_IP_DEVICE}")
+
+
 def _held(addresses: Iterable[str]) -> list[str]:
-    """Return those of ``addresses`` that this machine has. Blocks briefly."""
+    """Return those of ``addresses`` that this machine has, and those of the virtual IP's device. Blocks briefly."""
     try:
-        return list(filter(read_network().interface_with, addresses))
+        network = read_network()
+        virtual = (one.ip for link in network.interfaces if link.name == VIRTUAL_IP_DEVICE for one in link.addresses)
+        return sorted({*filter(network.interface_with, addresses), *virtual})
     except OSError:  # the address follower logs this
         return []
 

@@ -330,7 +330,9 @@ class DescribeResponse(_message.Message):
         """The member's --exclude-addresses, such as the virtual IP, and those of them that its machine has now."""
 
     @_builtins.property
-    def held_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def held_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """It includes the addresses of the virtual IP's device, because a member with a fixed address excludes none."""
+
     @_builtins.property
     def conflicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Conflict]: ...
     def __init__(

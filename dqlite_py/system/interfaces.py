@@ -17,6 +17,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 from urllib.parse import urlsplit
 
+VIRTUAL_IP_DEVICE: Final = "dqlite-vip"
 _HEADER: Final = struct.Struct("=IHHII")  # nlmsghdr
 _ATTRIBUTE: Final = struct.Struct("=HH")  # rtattr
 _LINK: Final = struct.Struct("=4xiI4x")  # ifinfomsg: index, flags
