@@ -24,8 +24,9 @@ from dqlite_py.cli.installer import rebuild
 from dqlite_py.cli.installer.cluster_facts import read_cluster
 from dqlite_py.cli.installer.k3s import bootstrap_key, derived_secret
 from dqlite_py.cli.installer.k3s_bootstrap import copy_with_secret, decrypt_bootstrap, encrypt_bootstrap, find_secret
-from dqlite_py.cli.installer.k3s_state import RECORD_KEY
+from dqlite_py.cli.installer.k3s_state import RECORD_KEY, parse_record
 from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.recovery import site_settings
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import store
 from dqlite_py.pb import rpc_pb2
@@ -75,6 +76,18 @@ def test_a_backup_gets_the_current_token_and_keeps_everything_else(backup: Path,
     assert json.loads(decrypt_bootstrap(NEW, after.pop(NEW_KEY))) == files(f'"{NEW}"')
     assert after == {RECORD_KEY: before[RECORD_KEY]}
     assert copy.manifest.databases[1:] == original.manifest.databases[1:]
+
+
+@pytest.mark.parametrize("current", [{}, {"secrets-encryption": "true", "virtual-ip": "10.0.0.50"}])
+def test_a_rollback_keeps_the_current_settings(backup: Path, tmp_path: Path, current: dict[str, str]) -> None:
+    with SnapshotFileReader(str(backup)) as original:
+        before = read_keys(original, [b"/"], str(tmp_path))
+    record = before.pop(RECORD_KEY)
+    assert site_settings.keep(parse_record(record), record, str(backup), str(tmp_path)) == str(backup)
+    with SnapshotFileReader(site_settings.keep(current, record, str(backup), str(tmp_path))) as copy:
+        after = read_keys(copy, [b"/"], str(tmp_path))
+    assert parse_record(after.pop(RECORD_KEY)) == current
+    assert after == before
 
 
 def test_a_rebuild_is_judged_by_its_backup_before_any_change(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ class DatastoreClient:
     def save_record(self, record: Mapping[str, str], previous: K3sState) -> None:
         """Replace the record, unless another machine has written a different one since ``previous`` was read."""
         unchanged = rpc_pb2.Compare(key=RECORD_KEY, target=rpc_pb2.Compare.MOD, mod_revision=previous.record_revision)
-        put = rpc_pb2.PutRequest(key=RECORD_KEY, value=json.dumps({**record}, sort_keys=True).encode())
+        put = rpc_pb2.PutRequest(key=RECORD_KEY, value=encode_record(record))
         response = self.txn(rpc_pb2.TxnRequest(compare=[unchanged], success=[rpc_pb2.RequestOp(request_put=put)]))
         if not response.succeeded and self.read_state().record != record:
             raise StartRefused(reason="another server has just recorded other settings of k3s; repeat the command")
@@ -76,6 +76,11 @@ class DatastoreClient:
         endpoint, message = Endpoint.parse("server", url), request.SerializeToString()
         async with asyncio.timeout(_CALL_TIMEOUT_S):
             return await call_unary(endpoint.host, endpoint.port, "/etcdserverpb.KV/Txn", message, self.context)
+
+
+def encode_record(record: Mapping[str, str]) -> bytes:
+    """Return the value of ``RECORD_KEY`` for these settings."""
+    return json.dumps({**record}, sort_keys=True).encode()
 
 
 def parse_record(value: bytes) -> dict[str, str] | None:

@@ -120,7 +120,8 @@ def drift(k3s: K3s, state: K3sState, *, is_ipv6: bool = False) -> Iterator[tuple
             yield f"k3s's {one.text}", f"run `{_APPLY_COMMAND}` to inherit it"
     if k3s.virtual_ip != (recorded := state.record.get(VIRTUAL_IP, "")):
         text = f"the virtual IP is {k3s.virtual_ip or 'not set'} here, but {recorded or 'not set'} in the cluster"
-        yield printable(text), f"run `{_APPLY_COMMAND}` to inherit it"
+        keep = f", or add `--virtual-ip {k3s.virtual_ip}` to keep this machine's" if k3s.virtual_ip else ""
+        yield printable(text), f"run `{_APPLY_COMMAND}` to inherit it{keep}"
 
 
 def _completed(values: Mapping[str, str], is_ipv6: bool) -> dict[str, str]:

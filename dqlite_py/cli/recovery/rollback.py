@@ -18,7 +18,9 @@ from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.snapshot_keys import read_keys
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.installer import k3s_bootstrap
+from dqlite_py.cli.installer.k3s_state import RECORD_KEY
 from dqlite_py.cli.installer.steps import say, warn
+from dqlite_py.cli.recovery import site_settings
 from dqlite_py.cli.recovery.decisions import Announcement, Operation, Progress
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.server_command import ServerCommand
@@ -59,6 +61,7 @@ class Rollback:
         self._source = ""
         self._snapshot = ""  # the verified file that the server restores
         self._data_bytes = 0
+        self._settings: Mapping[str, str] | None = None  # the shared settings of k3s before the rollback
 
     def close(self) -> None:
         """Delete the temporary files."""
@@ -72,6 +75,7 @@ class Rollback:
         self._server.run(
             [*self._flags, f"--cluster-reset-restore-path={self._source}", "--check-config"], reads_any_file=True
         )
+        self._settings = site_settings.read_current(self._machine.layout, self._machine.k3s)
         say(f"Checking {printable(self._source)}.")
         if progress.was_running and self._may_need_last_changes():
             self._check_growing_archive(progress)
@@ -132,15 +136,24 @@ class Rollback:
         say(f"The backup has the state of {format_utc(manifest.origin.unix_time_s)}, at revision {manifest.revision}.")
 
     def _fit_to_k3s(self, snapshot: SnapshotFileReader, work: str, progress: Progress) -> str:
+        """Return the path of a snapshot with k3s's current token and shared settings."""
+        if self._machine.k3s is None:
+            return snapshot.path
+        keys = read_keys(snapshot, [K3S_BOOTSTRAP_PREFIX, RECORD_KEY], work)
+        record = keys.pop(RECORD_KEY, b"")
+        path = self._fit_to_token(snapshot, keys, work, progress)
+        return site_settings.keep(self._settings, record, path, work)
+
+    def _fit_to_token(
+        self, snapshot: SnapshotFileReader, keys: Mapping[bytes, bytes], work: str, progress: Progress
+    ) -> str:
         """Return the path of a snapshot that k3s can read with its current token.
 
         An operator who has stopped k3s may want to change its token, so a mismatch is then only a warning.
         """
         k3s = self._machine.k3s
-        if k3s is None:
-            return snapshot.path
+        assert k3s is not None
         secret = k3s.next_secret()
-        keys = read_keys(snapshot, [K3S_BOOTSTRAP_PREFIX], work)
         if not secret or k3s_bootstrap.find_secret(keys, [secret]) == secret:
             return snapshot.path
         known = [self._machine.token.text, k3s.stored_secret()] if progress.was_k3s_running else []
