@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from dqlite_py.cli.installer.k3s import Datastore, K3s, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, read_record
+from dqlite_py.cli.installer.ownership import CHECKING
 from dqlite_py.cli.installer.shared_settings import drift
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT, virtual_ip_problem
 from dqlite_py.errors import DqliteError, StartRefused
@@ -51,7 +52,8 @@ def _findings(view: ClusterView, layout: Layout, k3s: K3s) -> Iterator[Finding]:
     elif is_expected:
         yield from _drift(layout, k3s)
     if problem := virtual_ip_problem(layout):
-        yield Finding(f"this machine cannot take the virtual IP: {problem}", f"see `journalctl -u {VIRTUAL_IP_UNIT}`")
+        remedy = f"see `journalctl -u {VIRTUAL_IP_UNIT}`"
+        yield Finding(f"this machine cannot take the virtual IP: {problem}", remedy, is_advisory=problem == CHECKING)
 
 
 def _drift(layout: Layout, k3s: K3s) -> Iterator[Finding]:

@@ -20,6 +20,7 @@ from dqlite_py.cli.stopped_services import with_local_causes
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
 from dqlite_py.cli.usage_scan import describe_largest_consumer
+from dqlite_py.cli.virtual_ip_status import find_holders
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
@@ -57,12 +58,17 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     installed server, a k3s that does not use this datastore is reported too.
     """
     first = with_local_causes(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
-    view, problems = _poll_until_stable(first, partial(refresh_survey, tls=tls, all_members=cluster))
+    refresh = partial(refresh_survey, tls=tls, all_members=cluster)
+    view, problems = _poll_until_stable(first, refresh)
+    holders = find_holders(view, refresh) if cluster else None
     if output == "json":
-        print_rows([status_row(view, report) for report in view.reports], output)
+        print_rows([status_row(view, one) | (holders.fields(one) if holders else {}) for one in view.reports], output)
     else:
         _print_members(view, everybody=cluster)
-    findings = [*(_with_largest_consumer(problem, view) for problem in problems), *local_k3s_findings(view)]
+        if holders:
+            click.echo(holders.summary)
+    findings = [_with_largest_consumer(problem, view) for problem in problems]
+    findings += [*(holders.findings if holders else ()), *local_k3s_findings(view)]
     for problem in findings:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
     explained = {server.reason for server in view.unreachable}

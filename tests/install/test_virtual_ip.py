@@ -10,12 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, vrrp_channel
+from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY
+from dqlite_py.cli.installer.link_probes import vrrp_channel
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT
 from harness.processes import eventually
+from harness.systemd.k3s import CONFIG
 from harness.systemd.machine import UNITS, SystemdMachine, booted
 from harness.systemd.networks import connect, cut_power
 from tests.install.roots import SYSTEMD_MACHINES
+from tests.install.services import TOKEN
 from tests.kit.requirements import program, requires
 
 pytestmark = pytest.mark.process
@@ -217,3 +220,59 @@ def test_other_clusters_and_the_operators_keepalived_are_not_disturbed(machines:
     for address, owner in ((colliding, second), (IPV4, first), (operators, first)):
         assert wait_for_holder(client, [first, second], address) is owner
     assert first.logs().count("Entering MASTER") == 2
+
+
+@pytest.mark.long
+@pytest.mark.requires(program("nft", "nftables"))
+@pytest.mark.parametrize(("address", "of_client"), [(IPV4, "10.0.0.4"), (IPV6, "fd00::4")])
+def test_firewalls_hide_neither_a_device_nor_a_second_holder(
+    machines: list[SystemdMachine], address: str, of_client: str
+) -> None:
+    first, second, _, client = machines
+    drop = (
+        "nft add table inet t; nft add chain inet t c '{ type filter hook input priority 0; }'; nft add rule inet t c"
+    )
+    start_api_servers([first, second])
+    eventually(
+        lambda: not any(one.check_output("ip -6 address show tentative") for one in machines),
+        "duplicate address detection has ended",
+    )
+    client.check_output(f"{drop} tcp dport 1-10000 drop")
+    assert evaluate(first, f'is_virtual_ip_taken("{of_client}", read_network(), **api)') == "True"
+    for machine in (first, second):
+        assert "warning" not in install(machine, address)
+        wait_for_holder(client, [first], address)
+
+    for machine in (first, second):
+        machine.check_output(f"{drop} meta l4proto 112 drop")
+    for machine in (first, second):
+        wait_for_problem(machine, "VRRP")
+    second.check_output(f"systemctl restart {VIRTUAL_IP_UNIT}")
+    wait_for_problem(second, "VRRP")
+    wait_for_problem(first)
+    assert holders([first, second], address) == [first]
+    first.check_output("systemctl stop k3s")
+    assert wait_for_holder(client, [first, second], address) is second
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("second_token", [TOKEN, f"{TOKEN}-other"], ids=["same token", "other token"])
+def test_a_k3s_with_another_datastore_never_takes_the_address(
+    machines: list[SystemdMachine], second_token: str
+) -> None:
+    first, second, *_, client = machines
+    start_api_servers([first, second])  # as after a rebuild, both clusters have one CA of k3s
+    settings = "datastore-endpoint: https://localhost:2379\ndatastore-cafile: /etc/dqlite-py/ca.crt"
+    for machine, token in ((first, TOKEN), (second, second_token)):
+        machine.install_successfully(f"--cluster-init {token}")
+        machine.check_output(f"mkdir -p {CONFIG}.d && echo '{settings}' >{CONFIG}")
+        install(machine, IPV4)
+        wait_for_holder(client, [first], IPV4)
+    wait_for_problem(second, "another cluster")
+    first.check_output(f"systemctl stop k3s && rm {CONFIG}")
+    wait_for_problem(second, "systemctl restart")
+    first.check_output("systemctl start k3s")
+    wait_for_problem(first, "datastore")
+    assert not holders([first, second], IPV4)
+    second.check_output(f"systemctl restart {VIRTUAL_IP_UNIT}")
+    assert wait_for_holder(client, [first, second], IPV4) is second

@@ -7,9 +7,13 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from dqlite_py.cli.installer.keepalived import DEVICE, link_of, vrrp_channel
+from dqlite_py.cli.installer.keepalived import DEVICE, configuration, link_of
+from dqlite_py.cli.installer.link_probes import vrrp_channel
 from dqlite_py.cli.installer.virtual_ip import check_virtual_ip
+from dqlite_py.cli.virtual_ip_status import Holders
 from dqlite_py.errors import StartRefused
+from dqlite_py.pb import admin_pb2, rpc_pb2
+from dqlite_py.status.findings import ClusterView, ServerReport
 from dqlite_py.system.interfaces import Address, Interface, Network, Route
 
 NETWORK = Network(
@@ -65,3 +69,35 @@ def test_addresses_of_one_subnet_never_share_a_vrrp_channel(subnet: str, seed: i
 def test_the_vrrp_channel_is_stable_because_machines_of_two_versions_must_meet() -> None:
     assert vrrp_channel("10.0.0.50") == ("224.0.0.181", 61)
     assert vrrp_channel("fd00::50") == ("ff02::1:ff00:50", 254)
+
+
+@pytest.mark.parametrize(("version", "keyword"), [("2.0.19", "vrrp_track_file"), ("2.1.5", "track_file")])
+def test_the_health_file_is_declared_with_the_keyword_of_the_installed_keepalived(version: str, keyword: str) -> None:
+    assert f"\n{keyword} health" in configuration("10.0.0.50", "eth0", f"Keepalived v{version} (10/19,2019)\n")
+
+
+@pytest.mark.parametrize(
+    ("states", "named", "is_problem"),
+    [
+        ("idle holds idle", "n2", False),
+        ("holds old down", "n1", False),
+        ("holds down holds", "n1 n3", True),
+        ("idle idle idle", "", True),
+        ("idle old down", "n2 n3", False),
+    ],
+)
+def test_status_names_the_holders_and_reports_several_or_none(states: str, named: str, is_problem: bool) -> None:
+    members = tuple(rpc_pb2.Member(ID=one, name=f"n{one}", clientURLs=[f"https://n{one}:2379"]) for one in (1, 2, 3))
+    described = {
+        "holds": admin_pb2.DescribeResponse(process_id="a", held_addresses=["10.0.0.50"]),
+        "idle": admin_pb2.DescribeResponse(process_id="b", held_addresses=["10.0.0.60"]),
+        "old": admin_pb2.DescribeResponse(),
+    }
+    reports = tuple(
+        ServerReport("", rpc_pb2.StatusResponse(header={"member_id": one}), members, False, described[state], None)
+        for one, state in enumerate(states.split(), 1)
+        if state != "down"
+    )
+    holders = Holders.of("10.0.0.50", ClusterView(0.0, reports, ()))
+    assert [one.name for one in members if one.name in holders.summary] == named.split()
+    assert bool(holders.findings) == is_problem

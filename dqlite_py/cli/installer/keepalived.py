@@ -8,27 +8,30 @@ Usage: python -m dqlite_py.cli.installer.keepalived KEEPALIVED ADDRESS API_URL K
 
 from __future__ import annotations
 
-import math
+import os
+import re
 import signal
-import ssl
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import IntEnum
+from functools import lru_cache
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
-from ipaddress import IPV6LENGTH, IPv4Address, IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import IPV6LENGTH, IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
-from socket import create_connection
 from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
+from dqlite_py.cli.installer.holder_watch import HolderWatch
+from dqlite_py.cli.installer.link_probes import vrrp_channel
+from dqlite_py.system.interfaces import VIRTUAL_IP_DEVICE, Network, NetworkChanges, read_network
 from dqlite_py.system.tls.trust import verifying_context
 
-DEVICE: Final = "dqlite-vip"
+DEVICE: Final = VIRTUAL_IP_DEVICE
 RUNTIME_DIRECTORY: Final = Path("/run/dqlite-py.virtual-ip")
 PROBLEM_FILE: Final = RUNTIME_DIRECTORY / "problem"  # empty while this machine can take the address
 _HEALTH_FILE: Final = RUNTIME_DIRECTORY / "health"
@@ -36,15 +39,13 @@ _CHECK_INTERVAL_S: Final = 1.0
 _CHECK_TIMEOUT_S: Final = 2.0
 _UNREADY_GRACE_S: Final = 2.5  # an election in the datastore should not move the address
 _CHECKS_PER_NETWORK_READ: Final = 5
-_FOREIGN_QUIET_S: Final = 300.0  # much longer than a failover of the other cluster
-_ROUTER_IDS: Final = 255
-_IPV4_GROUPS: Final = range(151, 251)  # in 224.0.0.0/24, which switches forward without IGMP
 
 
 class Health(IntEnum):
     """The state of an API server. keepalived adds the value to its priority, and resigns at -254."""
 
     READY = 100
+    READY_ON_WIFI = 50  # an access point may drop the frames of the device, so any wired server is preferred
     UNREADY = 0  # it holds the address only while no server is ready
     DOWN = -254
 
@@ -64,23 +65,12 @@ def _subnet(ip: str, prefix_length: int) -> IPv4Network | IPv6Network:
     return ip_network((ip, 64 if prefix_length == IPV6LENGTH else prefix_length), strict=False)
 
 
-def vrrp_channel(address: str) -> tuple[str, int]:
-    """Return the multicast group and the router id for an address.
+def configuration(address: str, interface: str, version: str) -> str:
+    """Return the configuration for a keepalived whose ``--version`` prints ``version``.
 
-    The 255 router ids alone would collide. The pair differs for all addresses of an IPv4 /18 or an
-    IPv6 /97, and the group is never the standard one, which routers and other keepalived services use.
+    Ready machines have equal priorities, so none preempts another.
     """
-    ip = ip_address(address)
-    if isinstance(ip, IPv4Address):
-        group, router = divmod(int(ip), _ROUTER_IDS)
-        return f"224.0.0.{_IPV4_GROUPS[group % len(_IPV4_GROUPS)]}", router + 1
-    # Every switch that supports neighbor discovery forwards the address's solicited-node group.
-    high, low = divmod(int(ip), 1 << 24)
-    return str(ip_address("ff02::1:ff00:0") + low), high % _ROUTER_IDS + 1
-
-
-def configuration(address: str, interface: str) -> str:
-    """Return keepalived's configuration. Ready machines have equal priorities, so none preempts another."""
+    track_file = "vrrp_track_file" if re.match(r"Keepalived v(1|2\.0)\.", version) else "track_file"
     ip, (group, router_id) = ip_address(address), vrrp_channel(address)
     return f"""\
 global_defs {{
@@ -89,7 +79,7 @@ global_defs {{
     vrrp_garp_master_refresh 10
     vrrp_higher_prio_send_advert true
 }}
-track_file health {{
+{track_file} health {{
     file {_HEALTH_FILE}
 }}
 vrrp_instance kubernetes {{
@@ -120,11 +110,17 @@ class ApiServer:
         """Return the server's health, and the reason unless it is ready."""
         try:
             if self._connection is None:
-                context = self._context()
+                context = verifying_context(ca_file=str(self._certificates / "server-ca.crt"), check_hostname=False)
                 context.load_cert_chain(
                     self._certificates / "client-admin.crt", self._certificates / "client-admin.key"
                 )
                 self._connection = HTTPSConnection(self._url.netloc, timeout=_CHECK_TIMEOUT_S, context=context)
+                # http.client would load the tables for international host names, which an IP address does not need.
+                host, port = self._connection.host, self._connection.port
+                plain = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+                self._connection.sock = context.wrap_socket(plain)
+                self._connection.sock.settimeout(_CHECK_TIMEOUT_S)
+                self._connection.sock.connect((host, port))
             self._connection.request("GET", "/readyz")
             response = self._connection.getresponse()
             response.read()
@@ -139,57 +135,18 @@ class ApiServer:
         self._connection = None
         return health, f"the API server at {self._url.geturl()} is not ready ({reason})"
 
-    def is_foreign(self, address: str) -> bool:
-        """Return whether a machine responds at ``address`` with anything but an API server of this cluster."""
-        try:
-            with create_connection((address, self._url.port or 443), _CHECK_TIMEOUT_S) as connection:
-                self._context().wrap_socket(connection).close()
-        except OSError as error:
-            return isinstance(error, ssl.SSLCertVerificationError | ConnectionRefusedError | FileNotFoundError)
-        return False
 
-    def _context(self) -> ssl.SSLContext:
-        # The CA identifies the cluster, so any name is accepted.
-        return verifying_context(ca_file=str(self._certificates / "server-ca.crt"), check_hostname=False)
-
-
-def is_taken(address: str, api: ApiServer) -> bool:
-    """Return whether a machine outside this cluster uses ``address``. Blocks for some seconds."""
-    if not api.is_foreign(address):
-        return False
-    time.sleep(4 * _CHECK_INTERVAL_S)  # a server whose k3s has just stopped releases it meanwhile
-    return api.is_foreign(address)
-
-
-def _publish(path: Path, text: str) -> bool:
-    """Replace a file atomically unless it has this content, and return whether it has changed."""
-    if path.exists() and path.read_text() == text:
-        return False
+def _publish(path: Path, text: str) -> None:
     temporary = path.with_suffix(".new")
     temporary.write_text(text)
     temporary.replace(path)
-    return True
 
 
-def _report(problem: str) -> None:
-    if _publish(PROBLEM_FILE, problem):
-        print(problem or "this machine can take the virtual IP", flush=True)
-
-
-def _wait_until_eligible(address: str, api: ApiServer) -> str:
-    """Wait for the network and the API server, and until no stranger uses the address. Return the interface."""
-    taken_s = -math.inf
-    while True:
-        interface = link_of(address, read_network())
-        problem = api.check()[1] if interface else f"no interface is on the subnet of {address}"
-        if not problem and is_taken(address, api):
-            taken_s = time.monotonic()
-        if time.monotonic() < taken_s + _FOREIGN_QUIET_S:
-            problem = f"a machine outside this cluster uses {address}"
-        if not problem:
-            return interface
-        _report(problem)
-        time.sleep(_CHECK_INTERVAL_S)
+@lru_cache(maxsize=1)  # it skips a call that repeats the previous one
+def _report(health: Health, problem: str) -> None:
+    _publish(_HEALTH_FILE, f"{health}\n")
+    _publish(PROBLEM_FILE, problem)
+    print(problem or "this machine can take the virtual IP", flush=True)
 
 
 def _create_device(address: str, interface: str) -> None:
@@ -206,16 +163,18 @@ def _configure_device(address: str) -> None:
         ("ipv6", "disable_ipv6", int(":" not in address)),
     )
     for family, name, value in settings:
-        path = Path("/proc/sys/net", family, "conf", DEVICE, name)
-        if path.exists() and int(path.read_text()) != value:  # the kernel may lack IPv6
-            path.write_text(str(value))
+        with suppress(FileNotFoundError):  # the kernel may lack IPv6
+            path = f"/proc/sys/net/{family}/conf/{DEVICE}/{name}"
+            with open(path, "rb", buffering=0) as file:
+                if int(file.read(16)) != value:
+                    Path(path).write_text(str(value))
 
 
 @contextmanager
 def _running(keepalived: str, address: str, interface: str) -> Iterator[subprocess.Popen[bytes]]:
     file = RUNTIME_DIRECTORY / "keepalived.conf"
-    _publish(file, configuration(address, interface))
-    _publish(_HEALTH_FILE, f"{Health.READY}\n")
+    version = subprocess.check_output([keepalived, "--version"], stderr=subprocess.STDOUT, text=True)  # noqa: S603
+    _publish(file, configuration(address, interface, version))
     words = [keepalived, "--vrrp", "--dont-fork", "--dont-respawn", "--log-console", "--no-syslog"]
     words += [f"--use-file={file}", f"--pid={RUNTIME_DIRECTORY}/main.pid", f"--vrrp_pid={RUNTIME_DIRECTORY}/vrrp.pid"]
     with subprocess.Popen(words) as process:  # noqa: S603
@@ -225,36 +184,55 @@ def _running(keepalived: str, address: str, interface: str) -> Iterator[subproce
             process.terminate()  # it resigns, so another machine takes over at once
 
 
-def _is_attached(address: str, interface: str) -> bool:
+def _is_attached(address: str, interface: str, *, needs_device: bool) -> bool:
     network = read_network()
     has_device = any(one.name == DEVICE and one.is_up for one in network.interfaces)
-    return has_device and link_of(address, network) == interface
+    return (has_device or not needs_device) and link_of(address, network) == interface
 
 
-def supervise(keepalived: str, address: str, api: ApiServer) -> str:
-    """Run keepalived until it ends or its link changes, and return which of the two happened.
+def _checks(api: ApiServer, watch: HolderWatch, interface: str) -> Iterator[Health]:
+    """Report and yield this machine's health once per interval."""
+    best = Health.READY_ON_WIFI if os.path.exists(f"/sys/class/net/{interface}/phy80211") else Health.READY
+    grace_end_s = 0.0
+    while True:
+        health, problem = api.check()
+        watch.update(is_k3s_running=health is not Health.DOWN)
+        if health is not Health.UNREADY:
+            grace_end_s = time.monotonic() + _UNREADY_GRACE_S if health is Health.READY else 0.0
+        if health is Health.READY or time.monotonic() < grace_end_s:
+            health, problem = best, ""
+        if obstacle := watch.claim.obstacle(time.monotonic()):
+            health = Health.DOWN
+        _report(health, problem or obstacle or watch.claim.conflict())
+        yield health
+        watch.pause(_CHECK_INTERVAL_S)
 
-    The unit then deletes the device and starts this program again.
+
+def supervise(keepalived: str, address: str, api_url: str, k3s_server_directory: Path) -> str:
+    """Run keepalived from the time when this machine is eligible until it ends or its link changes.
+
+    Return which of the two happened. The unit then deletes the device and starts this program again.
     """
-    interface = _wait_until_eligible(address, api)
-    _create_device(address, interface)
-    with _running(keepalived, address, interface) as process, closing(NetworkChanges()) as changes:
-        ready_s = time.monotonic()
-        while not changes.may_have_changed() or _is_attached(address, interface):
-            for _ in range(_CHECKS_PER_NETWORK_READ):
-                time.sleep(_CHECK_INTERVAL_S)
+    while not (interface := link_of(address, read_network())):
+        _report(Health.DOWN, f"no interface is on the subnet of {address}")
+        time.sleep(_CHECK_INTERVAL_S)
+    with ExitStack() as stack:
+        changes, process = stack.enter_context(closing(NetworkChanges())), None
+        watch = stack.enter_context(closing(HolderWatch(address, interface, api_url, k3s_server_directory)))
+        for number, health in enumerate(_checks(ApiServer(api_url, k3s_server_directory), watch, interface)):
+            if process is not None:
                 if process.poll() is not None:
                     return f"keepalived ended with code {process.returncode}"
                 _configure_device(address)  # udev and `sysctl --system` apply the distribution's defaults to it
-                health, problem = api.check()
-                if health is Health.READY:
-                    ready_s = time.monotonic()
-                if health is not Health.UNREADY or time.monotonic() > ready_s + _UNREADY_GRACE_S:
-                    _publish(_HEALTH_FILE, f"{health}\n")
-                    _report(problem)
+            elif health > Health.UNREADY:
+                _create_device(address, interface)
+                process = stack.enter_context(_running(keepalived, address, interface))
+            is_due = number % _CHECKS_PER_NETWORK_READ == 0 and changes.may_have_changed()
+            if is_due and not _is_attached(address, interface, needs_device=process is not None):
+                break
     return f"the link of {address} has changed"
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    sys.exit(supervise(sys.argv[1], sys.argv[2], ApiServer(sys.argv[3], Path(sys.argv[4]))))
+    sys.exit(supervise(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4])))

@@ -13,12 +13,14 @@ from typing import Final
 from dqlite_py.cli.installer.credentials import system_tool
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s
-from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, ApiServer, is_taken, link_of
+from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, link_of
 from dqlite_py.cli.installer.layout import Layout, Program
+from dqlite_py.cli.installer.ownership import STRANGERS
 from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, is_skipped_by_policy, run, update_unit, warn, write
 from dqlite_py.cli.installer.units import unit_argument, unit_word
-from dqlite_py.errors import StartRefused
+from dqlite_py.cli.service_unit import is_service_running
+from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.interfaces import Network
 
@@ -34,12 +36,19 @@ def find_keepalived() -> str:
 
 
 def is_virtual_ip_taken(address: str, network: Network, *, api_url: str, k3s_server_directory: Path) -> bool:
-    """Return whether a machine on the link responds at ``address`` without a certificate of this machine's k3s.
+    """Return whether a machine outside this cluster has ``address``. Blocks for some seconds.
 
-    A machine that is about to join has no such CA yet, so it must not check an inherited address.
+    A machine that is about to join cannot recognize its cluster yet, so it must not check an inherited address.
     """
-    is_local = _parse(address) and link_of(address, network)
-    return bool(is_local) and is_taken(address, ApiServer(api_url, k3s_server_directory))
+    from dqlite_py.cli.installer.holder_check import identify_holder  # it needs installed packages
+
+    if (ip := _parse(address)) is None or _link_obstacle(ip, network):
+        return False
+    try:
+        return identify_holder(str(ip), link_of(address, network), api_url, k3s_server_directory)[0] in STRANGERS
+    except (OSError, DqliteError) as error:
+        warn(f"cannot check whether another machine uses {ip}: {error}")
+        return False
 
 
 def virtual_ip_problem(layout: Layout) -> str:
@@ -49,6 +58,8 @@ def virtual_ip_problem(layout: Layout) -> str:
     try:
         return PROBLEM_FILE.read_text()
     except FileNotFoundError:  # systemd deletes it when the unit stops
+        if is_service_running(VIRTUAL_IP_UNIT):
+            return f"{VIRTUAL_IP_UNIT} starts by itself after {K3S_UNIT}, which needs a quorum of the datastore"
         return f"keepalived is not running; start it with `systemctl start {VIRTUAL_IP_UNIT}`"
 
 
