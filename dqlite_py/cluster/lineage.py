@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Final
 
 from dqlite_py.cluster.presence import Branch, Lineage, Presence
-from dqlite_py.errors import CorruptFile
+from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.datadir import DataDir
 
 log = logging.getLogger(__name__)
@@ -22,13 +22,13 @@ MAX_URLS: Final = 48
 
 
 def load_lineage(datadir: DataDir, cluster_id: int, former_cluster_ids: Iterable[int] = ()) -> Lineage:
-    """Return the lineage of the cluster ``cluster_id``. Raises DiskFailed."""
+    """Return the lineage of the cluster ``cluster_id``."""
     stored = Lineage()
     try:
         if document := datadir.load_state_file(LINEAGE_FILE):
             stored = Lineage.decode(document)
-    except (CorruptFile, KeyError, TypeError):
-        log.warning("ignoring a damaged file", extra={"path": f"{datadir.path}/{LINEAGE_FILE}"})
+    except (CorruptFile, DiskFailed, KeyError, TypeError):
+        log.warning("ignoring an unreadable file", extra={"path": f"{datadir.path}/{LINEAGE_FILE}"})
     ids = [one.cluster_id for one in stored.branches]
     if cluster_id in ids:  # a reset stored these branches, and was interrupted before it took effect
         stored = Lineage(stored.branches[ids.index(cluster_id) + 1 :], stored.urls)

@@ -67,7 +67,7 @@ class Presence:
     member_ids: tuple[int, ...] = ()
     voter_ids: tuple[int, ...] = ()  # empty until the member has replayed its log
     removed_ids: tuple[int, ...] = ()
-    has_leader: bool = False
+    has_leader: bool = False  # and it is connected to a majority of the voters
     log_end: LogPosition = field(default_factory=LogPosition)
     has_moved: bool = False  # its data was at another address before this process started
     is_dismissed: bool = False  # it has stopped for good

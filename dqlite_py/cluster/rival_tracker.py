@@ -32,6 +32,7 @@ class Surroundings:
     lookup_urls: Mapping[int, Sequence[str]]
     twin_urls: Sequence[str] = ()  # where a peer says that this member is already running
     virtual_urls: Sequence[str] = ()  # the peer port at the virtual IP
+    follows_address: bool = True
 
     def urls_of(self, member_ids: Collection[int]) -> list[str]:
         """Return all known peer URLs of some members."""
@@ -68,7 +69,8 @@ class RivalTracker:
         self._earlier_urls = {*previous_urls, *lineage.urls}
         self._first_log_end = log_end
         self._own_urls: Sequence[str] = ()
-        self._is_displaced = False  # another process responds at its own URL
+        self._fixed_urls: Sequence[str] = ()
+        self._has_worked = False
         self._settled_urls: set[str] = set()  # they lead to this process, or to a fellow member that has the lineage
         self._expected_urls: Collection[str] = ()
         self._schedule: dict[str, tuple[float, float]] = {}  # by URL: the next time, and the interval after it
@@ -76,7 +78,7 @@ class RivalTracker:
 
     def complete(self, own: Presence, now_s: float) -> Presence:
         """Add this object's knowledge to the member's state. The other methods take the result as ``own``."""
-        has_moved = self._is_displaced or (bool(self._previous_urls) and {*self._previous_urls} != {*own.peer_urls})
+        has_moved = bool(self._previous_urls) and {*self._previous_urls} != {*own.peer_urls}
         # The entries that a clone writes at its start must not outrank an original that starts a moment later.
         log_end = self._first_log_end if has_moved and own.is_sole_voter and now_s < YOUTH_S else own.log_end
         is_dismissed = own.is_dismissed or self.successor is not None
@@ -87,15 +89,17 @@ class RivalTracker:
         own_urls = (*own.peer_urls, *own.lookup_urls)
         if own_urls != self._own_urls:
             self._own_urls, self._schedule, self._settled_urls = own_urls, {}, set()
-        if own.lookup_urls:
+        if around.follows_address:
             self._remember_own_urls(own)
+        self._has_worked |= own.has_leader
         self._forget_sightings(around, now_s)
         missing = {*own.member_ids} - {own.member_id, *around.connected}
         occupied = {*own_urls, *around.urls_of(around.connected)}
         expected = [*around.urls_of(missing), *(url for url in self.lineage.urls if url not in occupied)]
         # A clone with a fixed address has no former one, but its original responds at the present one.
-        once = [*own.peer_urls] if own.is_sole_voter and not own.lookup_urls else []
-        self._expected_urls = {*expected, *once}
+        self._fixed_urls = () if around.follows_address else own.peer_urls
+        once = [*self._fixed_urls]
+        self._expected_urls = {*expected, *around.twin_urls}
         if self.lineage != Lineage():
             once += (one.peer_urls[0] for one in around.members if one.id in around.connected)
         once += around.virtual_urls if now_s < YOUTH_S else ()
@@ -136,10 +140,9 @@ class RivalTracker:
         kind = relation(own, other)
         if kind is Relation.NONE:
             self._settled_urls.add(url)
-        elif kind is Relation.TWIN and url in own.peer_urls:
-            self._is_displaced = True
-            own = self.complete(own, now_s)
-        if must_yield(own, other, is_expected=url in self._expected_urls, is_young=now_s < YOUTH_S):
+        # Nobody can reach this process at its address, whatever its rank.
+        is_displaced = kind is Relation.TWIN and url in self._fixed_urls and not other.is_dismissed
+        if is_displaced or must_yield(own, other, is_expected=url in self._expected_urls, has_worked=self._has_worked):
             self.successor = self.successor or other
         else:
             self._record(own, other, url, now_s)
@@ -158,7 +161,8 @@ class RivalTracker:
         earlier = self._sightings.pop(_key(other), None)
         is_conflict = may_lack_writes(own, other) if other.is_dismissed else kind is not Relation.NONE
         if is_conflict and len(self._sightings) < MAX_SIGHTINGS:
-            from_s = earlier.reported_from_s if earlier else now_s + YIELD_TIME_S * (kind is not Relation.FORK)
+            is_rebuild = kind is Relation.FORK and other.cluster_id != own.cluster_id  # this never ends by itself
+            from_s = earlier.reported_from_s if earlier else now_s + (0 if is_rebuild else YIELD_TIME_S)
             self._sightings[_key(other)] = _Sighting(other, url, now_s, own.member_ids, from_s)
 
     def dismissal(self, own: Presence, around: Surroundings, last_write: LogPosition) -> Dismissal:
@@ -202,11 +206,11 @@ def _stranded(own: Presence, other: Presence, is_stale: bool) -> Conflict:
 
 
 def _running(own: Presence, other: Presence, url: str) -> Conflict:
-    where = (
-        "on a clone of a member's disk" if other.cluster_id == own.cluster_id else f"in cluster {other.cluster_id:x}"
-    )
+    where = "on a clone of a disk" if other.cluster_id == own.cluster_id else f"in cluster {other.cluster_id:x}"
+    step = "save a snapshot if you need its data, run `dqlite-py service uninstall --data`, and join it again"
+    if relation(own, other) is Relation.TWIN and other.is_sole_voter:
+        step = f"run {rejoin_command(next(iter(own.client_urls), ''))}"
     return Conflict(
         f"the server {_label(other, url)} runs {where} with data of the same origin, so both sides may accept writes",
-        "decide which side to keep. On each machine of the other, save a snapshot if you need its data, run "
-        '`dqlite-py service uninstall --data`, and join it again. See "Two running clusters" in docs/conflicts.md',
+        f"decide which side to keep (see docs/conflicts.md). To keep this one, on each machine of the other, {step}",
     )

@@ -47,24 +47,32 @@ def _within_cluster(own: Presence, other: Presence) -> Relation:
         return Relation.FORK if other.member_id in own.removed_ids else Relation.REMOVER
     if other.member_id in own.removed_ids:
         return Relation.REMOVED
-    # Of two voters with one history, the later has applied the addition of the earlier.
     are_voters = own.member_id in own.voter_ids and other.member_id in other.voter_ids
-    are_strangers = own.member_id not in other.member_ids and other.member_id not in own.member_ids
-    return Relation.FORK if are_voters and are_strangers else Relation.NONE
+    return (
+        Relation.FORK
+        if are_voters and (_goes_on_without(own, other) or _goes_on_without(other, own))
+        else Relation.NONE
+    )
 
 
-def must_yield(own: Presence, other: Presence, *, is_expected: bool, is_young: bool) -> bool:
+def _goes_on_without(one: Presence, voter: Presence) -> bool:
+    """Return whether a member does not know a voter, although it cannot merely lag behind that voter."""
+    is_ahead = one.member_id not in voter.member_ids or one.is_sole_voter or (one.has_leader and not voter.has_leader)
+    return voter.member_id not in one.member_ids and is_ahead
+
+
+def must_yield(own: Presence, other: Presence, *, is_expected: bool, has_worked: bool) -> bool:
     """Return whether this process must stop for good, because ``other`` goes on.
 
     ``is_expected`` means that it runs where this process looks for a present or former member. Any other may
-    be a copy on a test bench, and must not stop a working cluster. ``is_young`` means that this process has just begun.
+    be a copy on a test bench, and must not stop a working cluster. ``has_worked`` means that this process has
+    been part of a quorum.
     """
     if other.is_dismissed or not (own.voter_ids and other.voter_ids):
         return False
     match relation(own, other):
         case Relation.TWIN:
-            # With other members, Raft needs the twin that has the acknowledged entries.
-            may_yield = is_expected or is_young or not (own.is_sole_voter or other.is_sole_voter)
+            may_yield = _may_yield_to_twin(own, other, is_expected=is_expected, has_worked=has_worked)
             return may_yield and _twin_rank(other, own) > _twin_rank(own, other)
         case Relation.REMOVER:
             return True
@@ -77,6 +85,16 @@ def must_yield(own: Presence, other: Presence, *, is_expected: bool, is_young: b
             is_ranked = other.has_leader and own.member_id in own.voter_ids
             return is_expected and is_ranked and _cluster_rank(other) > _cluster_rank(own)
     return False
+
+
+def _may_yield_to_twin(own: Presence, twin: Presence, *, is_expected: bool, has_worked: bool) -> bool:
+    """Terms follow the clock, so a higher rank proves nothing if the twin has had a quorum of its own."""
+    if own.is_sole_voter:
+        return is_expected
+    if own.has_leader:  # each of the two may have reached another peer of one leader first
+        return twin.has_leader and not twin.is_sole_voter and twin.log_end.term == own.log_end.term
+    # An outdated copy that has connected first must make room for the process that has the acknowledged entries.
+    return is_expected or not (has_worked or twin.has_leader)
 
 
 def _has_expelled(old: Presence, new: Presence) -> bool:

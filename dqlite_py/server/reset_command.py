@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 
 from dqlite_py.backup.side_effects import describe_reset, external_access_of_stopped_member
 from dqlite_py.cluster import reset as resets
-from dqlite_py.cluster.dismissal import load_dismissal
 from dqlite_py.cluster.presence import LogPosition
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
@@ -88,14 +87,12 @@ async def reset_if_safe(
     """
     with preserve_log_mtime(datadir.raft_path) as written_s:
         survivor = resets.read_surviving_member_state(datadir, disk)
-    if all(member.is_learner for member in survivor.other_members) and not (
-        config.reset.replaced_clusters or load_dismissal(datadir)
-    ):
+    survey = ResetSurvey(config, datadir, survivor.members, token, security)
+    if all(member.is_learner for member in survivor.other_members) and not survey.has_rival:
         raise StartRefused(
             reason=f"{survivor.identity.name} is already the only voter of its cluster, so no reset is needed; "
             "start it as usual"
         )
-    survey = ResetSurvey(config, datadir, survivor.members, token, security)
     probes = await survey.probe_members()
     if objection := reset_refusal_reason(survivor, probes):
         raise StartRefused(reason=objection)

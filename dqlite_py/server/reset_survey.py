@@ -63,6 +63,12 @@ class ResetSurvey:
         with suppress(CorruptFile):  # a rollback must work on damaged data
             self._dismissal = load_dismissal(datadir) or self._dismissal
 
+    @property
+    def has_rival(self) -> bool:
+        """Whether the member was dismissed, or is to replace a cluster that no earlier command has named."""
+        chosen = {one.cluster_id for one in self._own.lineage.branches if one.is_chosen}
+        return self._dismissal.own is not None or not chosen.issuperset(self._config.reset.replaced_clusters)
+
     async def probe_members(self) -> list[MemberProbeResult]:
         """Return the state of each other member.
 

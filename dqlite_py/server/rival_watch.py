@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -25,7 +26,8 @@ from dqlite_py.server.known_places import stored_lookup_urls, virtual_ip_urls
 log = logging.getLogger(__name__)
 
 FIRST_REPLIES_S: Final = 0.3  # a machine on the same network responds within this time
-_REPLAY_POLL_S: Final = 0.05
+_FIRST_LOOK_TIMEOUT_S: Final = 1.0
+_REPLAY_POLL_S: Final = 0.02
 _MAX_REPORTED_REMOVALS: Final = 1000  # a response has at most 64 KiB
 
 
@@ -41,7 +43,7 @@ class RivalWatch:
         client_urls: Callable[[], tuple[str, ...]] = tuple,
         former_cluster_ids: Iterable[int] = (),
     ) -> None:
-        self.has_looked = asyncio.Event()  # nearby rivals have had time to respond, so clients may connect
+        self._has_looked = asyncio.Event()
         self._config = config
         self._datadir = datadir
         self._view = view
@@ -63,11 +65,11 @@ class RivalWatch:
 
     async def run(self, stop_member: Callable[[], None]) -> None:
         """Ask the due URLs until cancelled. ``stop_member`` is called if this member must yield."""
-        if not self._config.member.follows_address:  # its own handshakes reach every address that it knows
-            self.has_looked.set()
-            await asyncio.sleep(MIN_INTERVAL_S)
         while not self._has_replayed():  # noqa: ASYNC110 - a witness has no event for this
             await asyncio.sleep(_REPLAY_POLL_S)
+        if not (self._config.member.follows_address or self._presence().is_sole_voter):
+            self._has_looked.set()  # its handshakes reach every address that it knows before it has a quorum
+            await asyncio.sleep(MIN_INTERVAL_S)
         async with asyncio.TaskGroup() as questions:
             while True:
                 urls = self._tracker.due_urls(self._presence(), self._surroundings(), self._age_s)
@@ -75,13 +77,29 @@ class RivalWatch:
                 if asked:
                     await asyncio.wait(asked, timeout=FIRST_REPLIES_S)
                 await self._store_lineage()
-                self.has_looked.set()
+                self._has_looked.set()
                 await asyncio.sleep(delay_to_next_multiple(self._loop.time(), MIN_INTERVAL_S))
+
+    @property
+    def has_yielded(self) -> bool:
+        """Whether another process goes on in this one's place."""
+        return self._tracker.successor is not None
+
+    async def wait_for_first_look(self) -> None:
+        """Wait briefly until nearby rivals have had time to respond; for ever if this member has yielded to one.
+
+        Call this after the replay, and before the member has any effect on clients, backups or webhooks.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FIRST_LOOK_TIMEOUT_S):
+                await self._has_looked.wait()
+        if self.has_yielded:
+            await self._loop.create_future()
 
     async def _ask(self, url: str, stop_member: Callable[[], None]) -> None:
         reply = await self._surveyor.ask(url, self._presence())
         self._tracker.on_reply(self._presence(), url, reply.presence, self._age_s)
-        if self._tracker.successor:
+        if self.has_yielded:
             stop_member()
         self._log_conflicts()
 
@@ -107,6 +125,8 @@ class RivalWatch:
 
     def _presence(self) -> Presence:
         identity, raft, catalog = self._view.transport.identity, self._view.raft, self._view.catalog
+        voter_ids = tuple(one.id for one in catalog.members if not one.is_learner)
+        reached = {identity.member_id, *self._view.transport.connected_peers()}.intersection(voter_ids)
         own = Presence(
             identity.cluster_id,
             identity.member_id,
@@ -117,9 +137,9 @@ class RivalWatch:
             identity.lookup_urls,
             parent_cluster_id=catalog.parent_cluster_id,
             member_ids=tuple(one.id for one in catalog.members),
-            voter_ids=tuple(one.id for one in catalog.members if not one.is_learner),
+            voter_ids=voter_ids,
             removed_ids=catalog.removed_member_ids[-_MAX_REPORTED_REMOVALS:],
-            has_leader=bool(raft.leader_id),
+            has_leader=bool(raft.leader_id) and 2 * len(reached) > len(voter_ids),
             log_end=_log_end(raft),
         )
         return self._tracker.complete(own if self._has_replayed() else replace(own, voter_ids=()), self._age_s)
@@ -129,7 +149,12 @@ class RivalWatch:
         lookup_urls = self._lookup_urls | {key: one.lookup_urls for key, one in transport.peer_infos().items()}
         members = self._view.catalog.members
         return Surroundings(
-            members, transport.connected_peers(), lookup_urls, transport.twin_urls(), self._virtual_urls
+            members,
+            transport.connected_peers(),
+            lookup_urls,
+            transport.twin_urls(),
+            self._virtual_urls,
+            self._config.member.follows_address,
         )
 
     def _log_conflicts(self) -> None:

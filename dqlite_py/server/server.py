@@ -159,7 +159,10 @@ async def _build_and_run(
     except _Dismissed as stopped:
         dismissal = await report_dismissal(membership.datadir, surveyor, stopped.dismissal)
         if config.join.auto_rejoin and not dismissal.is_clone:  # a clone would ask to replace its original
-            raise StartRefused(reason=_set_data_aside(membership.datadir.path, disk)) from None
+            reason = _set_data_aside(membership.datadir.path, disk)
+            if dismissal.has_own_writes:
+                reason += ". That data may have acknowledged writes that the running cluster lacks, so keep a copy"
+            raise StartRefused(reason=reason) from None
         raise _removed_error(config, dismissal) from None
     finally:
         workers.close()
@@ -343,7 +346,9 @@ class Server:
 
     async def _shut_down(self, *, is_removed: bool) -> None:
         """Disconnect the clients, and bring the backups up to date."""
-        if self.host.final_backup.is_required and not is_removed:
+        if self.rivals.has_yielded:  # a clone must not write to its original's backups
+            await self._stop_serving(is_removed=True)
+        elif self.host.final_backup.is_required and not is_removed:
             with self.host.final_backup.saving():
                 await self.services.save_final_backup(self._stop_serving)
         else:
@@ -361,7 +366,7 @@ class Server:
     async def _prepare_for_clients(self) -> None:
         """Wait until the data is loaded and restorable, and ``--root-password-file`` has enabled authentication."""
         await self.replica.wait_ready()
-        await self.rivals.has_looked.wait()
+        await self.rivals.wait_for_first_look()
         self.ports.health_pages.startup_wait = FIRST_BACKUP_WAIT
         await self.services.wait_for_first_backup()
         self.ports.health_pages.startup_wait = ""

@@ -276,7 +276,14 @@ class ServerServices:
             self._replica, self._machine.auth, world.clock, world.random, webhooks.encode_json, self.feeds.admission
         )
         self._routes += webhooks.routes(self.webhooks)
-        self.background_tasks.append(self.webhooks.run)
+        self.background_tasks.append(partial(self._unless_cloned, self.webhooks.run))
+
+    async def _unless_cloned(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run a service that has effects outside the cluster. A sole voter's clone would start it at once."""
+        if self._rivals:
+            await self._replica.wait_ready()
+            await self._rivals.wait_for_first_look()
+        await run()
 
     def _serve_admin(self, dates: ExpiryMonitor, *, is_founding: bool) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
@@ -312,7 +319,7 @@ class ServerServices:
                 auto_restores=self._config.join.auto_restore,
                 is_founding=is_founding,
             )
-            self.background_tasks.append(self._backup.run)
+            self.background_tasks.append(partial(self._unless_cloned, self._backup.run))
 
     async def wait_for_first_backup(self) -> None:
         """Wait until a restored cluster is restorable itself; see "Automatic restore" in backup/DESIGN.md."""

@@ -44,7 +44,7 @@ def test_two_processes_never_both_yield(seed: int) -> None:
     random, yielded_to = Random(seed), set()
     for _ in range(3000):
         pair = any_presence(random, "a"), any_presence(random, "b")
-        losers = [order for order in (pair, pair[::-1]) if must_yield(*order, is_expected=True, is_young=True)]
+        losers = [order for order in (pair, pair[::-1]) if must_yield(*order, is_expected=True, has_worked=False)]
         assert len(losers) < 2, pair
         yielded_to |= {relation(*order) for order in losers}
     assert set(Relation) - yielded_to == {Relation.NONE, Relation.REMOVED, Relation.FORK}
@@ -57,7 +57,23 @@ def test_a_presence_survives_json_and_the_fields_of_a_later_release() -> None:
 
 def test_a_copy_that_was_reset_elsewhere_does_not_stop_the_cluster() -> None:
     copy = Presence(8, 3, "b", lineage=Lineage((Branch(7, 3),)), voter_ids=(3,), has_leader=True)
-    assert [must_yield(OWN, copy, is_expected=found, is_young=True) for found in (False, True)] == [False, True]
+    assert [must_yield(OWN, copy, is_expected=found, has_worked=False) for found in (False, True)] == [False, True]
+
+
+@pytest.mark.parametrize("voter_ids", [(1,), (1, 2, 3)])
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_a_clone_with_a_quorum_of_its_own_does_not_stop_its_original(voter_ids: tuple, has_leader: bool) -> None:
+    own = replace(OWN, voter_ids=voter_ids, has_leader=has_leader)
+    clone = replace(own, process_id="b", log_end=LogPosition(9, 9), has_leader=True)
+    assert not must_yield(own, clone, is_expected=False, has_worked=False)
+
+
+def test_a_clone_with_its_originals_fixed_address_stops_even_if_it_has_connected_first() -> None:
+    clone = replace(OWN, process_id="b", log_end=LogPosition(9, 9))
+    tracker = RivalTracker(Lineage(), OWN.peer_urls, clone.log_end)
+    (url,) = tracker.due_urls(clone, Surroundings((), {2, 3}, {}, follows_address=False), 0.0)
+    tracker.on_reply(clone, url, OWN, 0.0)
+    assert tracker.successor == OWN
 
 
 def test_a_healthy_cluster_asks_nobody() -> None:

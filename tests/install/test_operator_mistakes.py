@@ -26,10 +26,10 @@ STATUS = "dqlite-py status --cluster"
 
 
 @contextmanager
-def site(folder: Path, members: int, spares: int = 0) -> Iterator[list[SystemdMachine]]:
+def site(folder: Path, members: int, spares: int = 0, flags: str = "") -> Iterator[list[SystemdMachine]]:
     with booted(members + spares, folder) as machines:
         for number, machine in enumerate(machines[:members]):
-            machine.install_successfully(JOIN if number else f"--cluster-init {TOKEN}")
+            machine.install_successfully(JOIN if number else f"--cluster-init {TOKEN} {flags}")
         insert(machines[0], 0)
         yield machines
 
@@ -43,9 +43,10 @@ def writes(machine: SystemdMachine, number: int) -> bool:
 
 
 def test_a_clone_of_the_only_server_becomes_a_member_with_the_printed_command(tmp_path: Path) -> None:
-    with site(tmp_path, 1, 1) as (original, clone):
+    with site(tmp_path, 1, 1, "--snapshot-dir /mnt/backup --snapshot-changes 1s") as (original, clone):
         boot_clone(original, clone)
         finding(clone, f"clone.*{REJOIN}")
+        assert clone.check_output("find /mnt/backup -type f -newer /run/systemd/system") == ""
         assert REJOIN in refusal(clone, f"dqlite-py service install {JOIN}")
         assert REJOIN in refusal(clone, "dqlite-py service reset")
         insert(original, 1)

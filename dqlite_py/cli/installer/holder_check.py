@@ -76,13 +76,13 @@ def _is_signed_by(ca_file: Path, host: str, port: int) -> bool | None:
 
 
 def _has_our_datastore(host: str) -> bool | None:
-    from dqlite_py.cluster.machine_survey import survey_with_token  # it would delay taking a free address
+    from dqlite_py.cli.installer.cluster_facts import service_survey  # it would delay taking a free address
 
     if (settings := _own_service()) is None or not (secret := stored_token(settings)):
         return None
     port = urlsplit(settings.local_url).port or settings.port
-    url = f"https://{f'[{host}]' if ':' in host else host}:{port}"
-    reply, *local = survey_with_token([url, settings.local_url], ClusterToken.parse(secret))
+    url = f"{urlsplit(settings.local_url).scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+    reply, *local = service_survey(settings, ClusterToken.parse(secret))([url, settings.local_url])
     if reply.presence and (cluster_id := reply.presence.cluster_id):
         # After a reset or a rollback, VRRP must be able to take the address from a server that has not rejoined.
         is_replaced = any(one.presence and one.presence.lineage.branch_from(cluster_id) for one in local)

@@ -7,6 +7,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Final
 
@@ -47,7 +48,11 @@ def find_neighbors(address: str, interface: str, wait_s: float) -> frozenset[str
 
 def own_macs() -> frozenset[str]:
     """Return this machine's MAC addresses. A second port on the same switch responds like another machine."""
-    return frozenset(_mac_of(name).hex(":") for _, name in socket.if_nameindex())
+    macs = set()
+    for _, name in socket.if_nameindex():
+        with suppress(OSError):  # the interface of a pod has just been deleted
+            macs.add(_mac_of(name).hex(":"))
+    return frozenset(macs)
 
 
 def _mac_of(interface: str) -> bytes:

@@ -95,7 +95,7 @@ def begin(own: OwnState, operation: Operation, request: str = "") -> Progress:
 
 def is_completion(own: OwnState, operation: Operation, request: str) -> bool:
     """Return whether an interrupted run of the same command has replaced the data, which must not happen twice."""
-    earlier = own.progress
+    earlier = None if own.dismissal else own.progress  # that run's cluster has been replaced since
     return (
         earlier is not None and own.has_replaced_data and (earlier.operation, earlier.request) == (operation, request)
     )
@@ -157,9 +157,9 @@ def require_free_place(name: str, peer_url: str, server: Observation) -> None:
     """Raise StartRefused if the cluster would refuse this name or URL, so that the data is not set aside in vain."""
     for member in (one for one in server.members if one.client_urls):  # the join replaces one that has never served
         if member.name == name:
-            change = "give this machine another host name, or set one with `dqlite-py service set --name NAME`"
+            change = "change this one's host name, or stop the service and run `dqlite-py service set --name NAME`"
         elif peer_url in member.peer_urls:
-            change = "set this machine's own address with `dqlite-py service set --address ADDRESS`"
+            change = "stop the service, and set its address with `dqlite-py service set --address ADDRESS`"
         else:
             continue
         raise StartRefused(
