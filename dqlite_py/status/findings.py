@@ -261,6 +261,7 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
         result += (defer_without_quorum(view, finding) for finding in findings)
         result += backup_setting_findings((_label(now, one), one.description) for one in view.reports)
     result += (_unreachable_finding(now, failure) for failure in now.unreachable)
+    result += _conflicts(now)
     result += _certificates(now, now_s)
     result += backup_findings((_label(now, one), one.description) for one in now.reports)
     result += _versions(now)
@@ -322,7 +323,6 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
         return  # lag is meaningless if the logs may have diverged
     # Each of these causes the symptoms of the next, whose remedies would then be misleading.
     yield from list(_too_old(now)) or list(_leadership(now, now_s)) or _cut_off_from_leader(now)
-    yield from _conflicts(now)
     yield from _faults(now)
     yield from _alarms(now)
     yield from _low_disks(now)
