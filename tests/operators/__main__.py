@@ -22,6 +22,7 @@ def main() -> int:
         try:
             done += run_seed(seed)
         except AssertionError as error:
+            print(f"FAILED seed {seed}: {error}", flush=True)
             failures[re.sub(r"\bn\d", "a machine", str(error))].append((seed, error.__notes__[0]))
         if time.monotonic() > end_s:
             break

@@ -49,7 +49,11 @@ def run_server(site: Site, own: Machine) -> None:
 
 def _watch(site: Site, own: Machine, tracker: RivalTracker) -> None:
     data, peers = own.data, site.peers(own)
-    twins = [site.peers(peer).get(data.member_id, own) for peer in peers.values()]
+    views = [site.peers(peer) for peer in peers.values()]  # a member asks its peers where the others are
+    twins = [view.get(data.member_id, own) for view in views]
+    data.lookup_urls = data.lookup_urls | {
+        key: (one.lookup_url,) for view in (*views, peers) for key, one in view.items()
+    }
     around = Surroundings(data.log.members, peers, data.lookup_urls, [one.peer_url for one in twins if one is not own])
     for url in tracker.due_urls(_presence(site, own), around, _age_s(site, own)):
         state = _presence(site, own)

@@ -157,10 +157,9 @@ class Site:
             self.split_clusters.add(leader.data.cluster_id)
         group = {one.data.member_id: one for one in (leader, *followers)}
         members = tuple(group[one.id].as_member(one.id, one.name) if one.id in group else one for one in log.members)
-        known = {key: urls for one in group.values() for key, urls in one.data.lookup_urls.items()}  # members ask peers
         for one in group.values():
             one.leader, one.data.peer_url = leader, one.peer_url
-            one.data.lookup_urls = known | {key: (peer.lookup_url,) for key, peer in group.items()}
+            one.data.lookup_urls = one.data.lookup_urls | {key: (peer.lookup_url,) for key, peer in group.items()}
         self.commit(leader, log if members == log.members else log.then(members=members))
 
     def commit(self, leader: Machine, log: Log) -> None:
