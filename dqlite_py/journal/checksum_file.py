@@ -143,6 +143,12 @@ class ChecksumFile:
         finally:
             file.close()
 
+    def remove_copy(self) -> None:
+        """Free the space of the second file until the next ``store`` or ``load``. Raises OSError."""
+        self._end = 0
+        if self._disk.exists(self._paths[1]):
+            self._disk.unlink(self._paths[1])
+
     def remove(self) -> None:
         """Delete both copies of the checksum file. This is durable once the directory is synced."""
         for path in self._paths:

@@ -12,7 +12,7 @@ from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, run_scenario
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, query, statement
-from tests.replica.catch_up_scenes import LIMITS, fill, leave_behind, start_overwriting
+from tests.replica.catch_up_scenes import LIMITS, fill, leave_behind, start_overwriting, trim_logs
 
 
 async def interrupt_overwriting(cluster):
@@ -55,6 +55,27 @@ def test_sql_reads_are_refused_without_blaming_the_cluster(tmp_path, level):
                 await read()
         await assert_identical(cluster)
         assert (await query(member, "SELECT 1", consistency=sql_pb2.LOCAL))[0] == [1]
+
+    run_scenario(tmp_path, scene, limits=LIMITS, kind=SqlCluster)
+
+
+def test_a_member_without_a_free_sector_overwrites_its_databases_once_they_have_shrunk(tmp_path):
+    async def scene(cluster):
+        databases = leader_of(cluster).replica.databases
+        for number in range(20):
+            await databases.create(f"dropped{number}")
+        await fill(cluster)
+        member = await leave_behind(cluster)
+        for number in range(20):
+            await databases.drop(f"dropped{number}")
+        await trim_logs(cluster, "missed")
+        isolate(cluster, member)
+        await member.start()
+        await asyncio.sleep(10)
+        member.disk.fill()
+        generation = member.parts.databases.generation
+        cluster.network.heal()
+        await cluster.wait_for(lambda: member.parts.databases.generation > generation, "the snapshot")
 
     run_scenario(tmp_path, scene, limits=LIMITS, kind=SqlCluster)
 

@@ -188,7 +188,7 @@ class SnapshotSpace:
         entry, marker = MissingEntry(header.index, header.term), self._databases.discard_marker
         run, raft = self._env.file_worker.run, self._raft
         try:
-            await run(partial(marker.prepare, entry))
+            await self._prepare_marker(entry)
         except DiskFull as error:
             raise CopyRefused from error
         # No await lies between this check and the flag, so the member never acknowledges that entry.
@@ -209,6 +209,16 @@ class SnapshotSpace:
             await hosted.wait_for_rollback()
         await self._databases.close()
         await retry_while_disk_full(partial(run, marker.commit))
+
+    async def _prepare_marker(self, entry: MissingEntry) -> None:
+        """Write the marker, even if the member's own files have used up the disk and its reserve."""
+        prepare = partial(self._databases.discard_marker.prepare, entry)
+        try:
+            await self._env.file_worker.run(prepare)
+        except DiskFull:
+            for hosted in self._databases.hosted:
+                await hosted.checkpoint_worker.run(hosted.checksum_file.remove_copy)
+            await self._env.file_worker.run(prepare)
 
     def adopt_discarded_files(self, header: SnapshotHeader, generation: int) -> None:
         """(on the file worker) Move the discarded files that a snapshot will overwrite to its ``generation``.

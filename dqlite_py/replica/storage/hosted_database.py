@@ -134,7 +134,7 @@ class HostedDatabase:
         workers, limits = context.workers, context.limits
         self._nonempty_wals, self._try_repair = context.nonempty_wals, context.try_repair
         self.record, self.db, self.machine = record, database, machine
-        self._checksum_file, self.undo_file = checksum_file, undo
+        self.checksum_file, self.undo_file = checksum_file, undo
         self.base_index, self.last_write_index = base.index, base.last_write_index
         # The entry metadata of the last write; may be empty.
         self.last_metadata = self.base_metadata = base.entry_metadata
@@ -269,7 +269,7 @@ class HostedDatabase:
     def store_checksums(self, base: BaseIndex) -> None:
         """(on the checkpoint thread) Durably store the database file's page checksums, as of log index ``base``."""
         checksums = self.db.checksums
-        self._checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
+        self.checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
         checksums.unsaved_pages.clear()
 
     def advance_base_index(self, base: BaseIndex) -> None:
