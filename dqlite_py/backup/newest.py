@@ -111,6 +111,6 @@ def _conflict(heads: Sequence[Timeline], holders: dict[int, list[BackupInventory
     choices = ", ".join(f"{format_timelines([one])} in {holders[one.cluster_id][0].location}" for one in heads)
     return SnapshotRefused(
         reason=f"there are backups of several clusters, and each may have writes that the others lack: {choices}. "
-        "To keep one of them, start a single server once with --restore LOCATION --restore-timeline ID instead of "
-        "--auto-restore"
+        "To keep one of them, start a single server once, on an empty data directory, with --restore LOCATION "
+        "--restore-timeline ID instead of --auto-restore"
     )

@@ -25,7 +25,7 @@ _DISK_FAULT_BY_ERRNO: Final[dict[int | None, str]] = {
 
 
 def with_local_causes(view: ClusterView) -> ClusterView:
-    """Return ``view`` with the cause and the remedy for each such service that refused the connection."""
+    """Return ``view`` with the cause and the remedy for each such service that does not respond."""
     return replace(view, unreachable=tuple(map(_explained, view.unreachable)))
 
 
@@ -34,9 +34,11 @@ def _explained(server: UnreachableServer) -> UnreachableServer:
 
     # Only root can read the files. Other users get general advice.
     with suppress(DqliteError, OSError, KeyError, ValueError):
-        for layout in known_services() if server.reason == CONNECTION_REFUSED_REASON else ():
+        for layout in known_services():
             settings = installed_settings(layout)
             if str(server.target) in (urlsplit(url).netloc for url in (settings.local_url, settings.client_url)):
+                if server.reason != CONNECTION_REFUSED_REASON:  # a running recovery listens at the server's port
+                    return _recovery(server, layout) or server
                 directory = settings.data_directory
                 cause = _disk_fault(server, layout, directory) or _recovery(server, layout)
                 return cause or _dismissal(server, layout, directory) or server

@@ -87,7 +87,10 @@ class Dismissal:
             )
         keep = replace_command(self.successor_id, option)
         if self.has_own_writes:
-            return f"to set those writes aside and join, run {rejoin}. To continue with this data instead, run {keep}"
+            return (
+                f"to set those writes aside and join, run {rejoin}. To stop that cluster and give up its newer writes "
+                f"instead, run {keep} on the stopped machine with the highest log index"
+            )
         return f"to make it a new member, run {rejoin}. Only if that cluster is permanently lost, run {keep}"
 
     @classmethod

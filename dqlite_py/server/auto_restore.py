@@ -136,5 +136,6 @@ def _unusable_copy(location: str, error: SnapshotRefused, alternative: str, clus
     return SnapshotRefused(
         reason=f"--auto-restore cannot restore {location}, which may have writes that {alternative} lacks: "
         f"{error.reason.rstrip('.')}. Remove the cause and start again. If those backups are beyond repair, give up "
-        f"such writes: start a single server once with --restore {alternative}{timeline} instead of --auto-restore"
+        f"such writes: start a single server once, on an empty data directory, with "
+        f"--restore {alternative}{timeline} instead of --auto-restore"
     )

@@ -52,5 +52,6 @@ class FinalBackup:
 def _incomplete(why: str) -> SnapshotRefused:
     return SnapshotRefused(
         reason=f"the backups may lack acknowledged writes: {why.rstrip('.')}. Keep the data directory, and start "
-        "the server on it again when the destination works; --auto-restore would lose those writes"
+        "the server on it again when the destination works; --auto-restore would lose those writes. After a "
+        "restore drill, delete the data directory instead"
     )

@@ -16,7 +16,7 @@ from typing import Any
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.dismissal import Dismissal, load_dismissal
+from dqlite_py.cluster.dismissal import DISMISSAL_FILE, Dismissal, load_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
@@ -134,6 +134,7 @@ async def _build_and_run(
     try:
         if dismissal := load_dismissal(membership.datadir):
             raise _Dismissed(dismissal)
+        membership.datadir.remove_state_file(DISMISSAL_FILE)  # a reset has superseded it, which k3s's unit cannot tell
         settings = _replica_settings(config, membership, limits, extensions)
         with preserve_log_mtime(membership.datadir.raft_path):
             parts = await assemble_replica(membership.datadir, machine, seams, settings)

@@ -121,7 +121,7 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
 def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iterator[Step]:
     """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
     layout = settings.layout
-    yield _unit_drop_in(k3s, layout, facts.program)
+    yield _unit_drop_in(k3s, settings, facts.program)
     if k3s.drop_in_value("datastore-endpoint").split(",")[1:] == [_PROXY_URL]:  # as 0.4.0 and 0.5.0 wrote it
         yield Step(f"make the proxy the only endpoint in {k3s.drop_in}", partial(_use_only_proxy, k3s))
     secret = secret_of(k3s.drop_in_value("token"))
@@ -182,15 +182,24 @@ def _drop_ins(k3s: K3s, settings: Settings, program: Program, values: Mapping[st
     lines += [f"{key}: {value}" for key, value in datastore]
     lines += [f"{key}{'+' * (key in _EXTENDED_LISTS)}: {json.dumps(value)}" for key, value in values.items() if value]
     yield write(k3s.drop_in, "".join(f"{line}\n" for line in lines), 0o600)
-    yield _unit_drop_in(k3s, settings.layout, program)
+    yield _unit_drop_in(k3s, settings, program)
 
 
-def _unit_drop_in(k3s: K3s, layout: Layout, program: Program) -> Step:
+def _unit_drop_in(k3s: K3s, settings: Settings, program: Program) -> Step:
+    layout, checks = settings.layout, _clone_check(settings) + _node_check(k3s, program)
     units = f"{layout.unit} {PROXY_UNIT} {ADDRESS_UNIT}.path"
     variables = "" if k3s.environment_file else f"EnvironmentFile=-{_token_file(k3s, layout)}\n"
     return write(
         unit_drop_in(layout),
-        f"[Unit]\nWants={units}\nAfter={units}\n\n[Service]\n{_node_check(k3s, program)}{variables}",
+        f"[Unit]\nWants={units}\nAfter={units}\n\n[Service]\n{checks}{variables}",
+    )
+
+
+def _clone_check(settings: Settings) -> str:
+    """Through the proxy, the k3s of a clone would act as its original's node. cluster/dismissal.py writes the file."""
+    script = '! grep -qs "is_clone.: true" "$0" || { echo "this disk is a clone; see dqlite-py status"; exit 1; }'
+    return (
+        f"ExecStartPre=/bin/sh -c {unit_argument(script)} {unit_argument(settings.data_directory / 'dismissed.json')}\n"
     )
 
 

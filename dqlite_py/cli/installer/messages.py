@@ -12,7 +12,7 @@ from dqlite_py.cli.installer import units
 from dqlite_py.cli.installer.arguments import Request, command_name
 from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, Choices
 from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
-from dqlite_py.cli.installer.facts import Contact, Facts, K3sFacts
+from dqlite_py.cli.installer.facts import Command, Contact, Facts, K3sFacts
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
 from dqlite_py.cli.installer.installed import join_token
 from dqlite_py.cli.installer.k3s import K3S_UNIT
@@ -39,7 +39,12 @@ def announce(facts: Facts, choices: Choices) -> None:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
     if facts.service.has_data and facts.settings.address not in ("", settings.address):
         say(f"This member moves from {facts.settings.address} to {settings.address}.")
-    if settings.flags.is_on("follow-address") and not facts.host.network.interface_with(settings.address):
+    may_have_moved = facts.command is Command.UPGRADE  # it keeps the installed address, whichever the member has now
+    if (
+        settings.flags.is_on("follow-address")
+        and not may_have_moved
+        and not facts.host.network.interface_with(settings.address)
+    ):
         change = f"dqlite-py service set{settings.layout.option}"
         warn(
             f"this machine does not have the member's address {settings.address} now. If it has moved for good and "

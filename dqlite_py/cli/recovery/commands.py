@@ -64,6 +64,8 @@ def rejoin_service(layout: Layout, server: str, timeout_s: float) -> None:
     _say_members(machine, is_recovered=is_recovered)
     if is_recovered:
         say(f"On each machine that has not rejoined, run: {machine.rejoin_command(','.join(config.join.server))}")
+    else:
+        say(f"If this was a clone, give it its own certificates with: dqlite-py service install{layout.option}")
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from dqlite_py.cli.installer.k3s_bootstrap import prefer_datastore
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.membership import recorded_dismissal
 from dqlite_py.cli.installer.steps import say, warn
+from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT
 from dqlite_py.cli.recovery import announcements, member_files
 from dqlite_py.cli.recovery.decisions import Announcement, Observation, OwnState, Peer, Progress
 from dqlite_py.cli.recovery.holds import Holds
@@ -96,6 +97,8 @@ class InstalledMachine:
 
     def finish(self, progress: Progress) -> None:
         """Start k3s, which reports readiness when its API server works."""
+        if self.k3s and find_unit_file(VIRTUAL_IP_UNIT):  # its verdict on the holder was that of the old cluster
+            systemctl("try-restart", "--no-block", VIRTUAL_IP_UNIT)
         if self.k3s and progress.was_k3s_running:
             self.holds.release(K3S_UNIT)
             try:

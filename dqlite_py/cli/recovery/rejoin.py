@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import shutil
 from typing import Final
+from urllib.parse import urlsplit
 
+from dqlite_py.cli.installer.k3s import K3s
 from dqlite_py.cli.installer.old_data import set_aside
 from dqlite_py.cli.installer.steps import say
+from dqlite_py.cli.recovery import member_files
 from dqlite_py.cli.recovery.decisions import Observation, require_free_place
 from dqlite_py.cli.recovery.machine import InstalledMachine, local_url
 from dqlite_py.cli.recovery.observations import observe_server
@@ -35,6 +38,8 @@ class RecoveredCluster:
         directory, own = self._machine.directory, self._machine.config.member
         # A server that follows its address joins with the one that its machine has then.
         require_free_place(own.name, "" if own.follows_address else own.advertise_peer_urls[0], server)
+        if self._machine.k3s and server.cluster_id == member_files.cluster_id(directory):
+            _require_own_node(self._machine.k3s, server)
         needed_bytes = _NEW_MEMBER_BYTES + (server.announcement.data_bytes if server.announcement else 0)
         if directory.exists() and shutil.disk_usage(directory).free < needed_bytes:
             raise StartRefused(
@@ -49,3 +54,14 @@ class RecoveredCluster:
             make_joiner(machine.layout, self._outdated_unit, machine.config)
         if aside := set_aside(machine.directory, "before-rejoin"):
             say(f"The previous data is kept in {aside}. Delete it when no longer needed.")
+
+
+def _require_own_node(k3s: K3s, server: Observation) -> None:
+    """Refuse the k3s settings that a clone has from its original."""
+    hosts = {urlsplit(url).hostname for one in server.members for url in one.peer_urls}
+    for name, taken in (("node-name", {one.name for one in server.members}), ("node-ip", hosts)):
+        if value := next((one for one in k3s.items(name) if one in taken), ""):
+            raise StartRefused(
+                reason=f"k3s's {name} {value} in {k3s.origin(name)} belongs to another member, so nothing was changed. "
+                "Change it, and repeat this command"
+            )

@@ -65,7 +65,7 @@ class Reset:
             )
         else:
             cluster_id = member_files.cluster_id(self._machine.directory)
-            say(f"Raised the revision, so that Kubernetes reloads its caches. The cluster's id is now {cluster_id:x}.")
+            say(f"Raised the revision if Kubernetes has data here. The cluster's final id is {cluster_id:x}.")
 
     def _restore_own_snapshot(self) -> None:
         """The log holds database pages, so only a restore can change the revision of a stopped member."""
