@@ -14,7 +14,7 @@ from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget,
 from dqlite_py.cli.installer.cluster_facts import is_clone
 from dqlite_py.cli.installer.credentials import stored_token
 from dqlite_py.cli.installer.departure import Member, Membership
-from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id, own_member_id
+from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id, own_member_id, recorded_dismissal
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import capture
@@ -24,6 +24,7 @@ from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.cluster import signing
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import ClusterView, member_name
 from dqlite_py.system.tls.self_signed import key_pem
@@ -64,8 +65,11 @@ class OwnCluster:
     def _is_clone(self, view: ClusterView) -> bool:
         lists = (report.members for report in view.reports)
         urls = [url for members in lists for one in members if self._own_id == one.ID for url in one.clientURLs]
-        secret = stored_token(self._settings)
-        return bool(secret) and is_clone(self._settings, ClusterToken.parse(secret), urls)
+        try:
+            return is_clone(self._settings, ClusterToken.parse(stored_token(self._settings)), urls)
+        except (DqliteError, OSError):  # a member with a damaged token cannot run, and must still be able to leave
+            dismissal = recorded_dismissal(self._settings.data_directory)
+            return dismissal is not None and dismissal.is_clone
 
     def remove(self, member: Member) -> None:
         """Remove a member, through another server that ``read`` has found if possible. Raises CallRefused."""
