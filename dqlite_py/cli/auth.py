@@ -100,12 +100,17 @@ def enable_command(endpoints: str, tls: ClientTlsOptions) -> None:
 @click.argument("name", metavar="USER")
 @connection_options
 def remove_command(name: str, endpoints: str, tls: ClientTlsOptions) -> None:
-    """Delete a user, which revokes its access."""
+    """Delete a user, which revokes its access if authentication is enabled."""
     with _connect(endpoints, tls) as server:
         if name == _certificate_user(server):
             raise CallRefused(f"cannot remove {printable(name)}, because your own certificate would be locked out")
+        is_enabled = server.call(rpc.AuthStatusRequest()).enabled
         server.call(rpc.AuthUserDeleteRequest(name=name))
     click.echo(f"Removed user {printable(name)}.")
+    if not is_enabled:
+        click.echo(
+            "Authentication is disabled, so every client keeps its access. See `dqlite-py auth enable`.", err=True
+        )
 
 
 def _connect(endpoints: str, tls: ClientTlsOptions) -> ServerConnection:

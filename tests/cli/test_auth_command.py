@@ -55,6 +55,8 @@ def test_authentication_is_not_enabled_without_a_certificate(capsys: pytest.Capt
         assert main(["auth", "enable", endpoints]) == 1
         assert main(["auth", "status", endpoints]) == 0
         assert "disabled" in capsys.readouterr().out
+        assert main(["auth", "grant", "app", "--root", endpoints]) == main(["auth", "remove", "app", endpoints]) == 0
+        assert "auth enable" in capsys.readouterr().err
 
 
 def test_a_server_that_ignores_certificates_needs_a_password(
