@@ -16,6 +16,7 @@ from dqlite_py.cli.endpoints import CallRefused, ServerTarget
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import read_k3s, secret_of
 from dqlite_py.cli.key_restore.connection import ClusterConnection
+from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.cli.key_restore.objects import CLAIMS, VOLUMES
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
@@ -23,6 +24,7 @@ from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.sources import SourceFinder
 from dqlite_py.cli.key_restore.steps import Action, Step
+from dqlite_py.cli.key_restore.volumes import volume_warnings
 from dqlite_py.cli.service_backups import find_all_backups
 from dqlite_py.errors import DqliteError
 from dqlite_py.kubernetes import prefix_of
@@ -46,6 +48,8 @@ def restore_keys(
         cluster_id = connection.call(rpc_pb2.StatusRequest()).header.cluster_id
         cluster = Keyspace(connection.call, "the cluster's history")
         cluster.status()  # an old server or a missing role is reported before any backup is read
+        for warning in volume_warnings(selection, Keyring(cluster, tokens)):
+            _say(warning)
         finder = SourceFinder(selection, cluster, cluster_id, tokens, files, _say)
         source = finder.find(backup, partial(find_all_backups, directory))
         click.echo(printable(f"Source: {source}, {source.describe_age()}"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from itertools import groupby
@@ -136,7 +137,11 @@ class ObjectPlanner:
             _refuse_terminating_namespace(one.key)
             if one.key.qualified_kind == "pods" and current.metadata.owner_references:
                 raise _NotWritten(Action.SKIP, "it is still terminating, and its controller replaces it")
-            raise _NotWritten(Action.REFUSE, "it is still terminating; repeat the restore when it is gone")
+            first = "make sure that its volume has the policy Retain, and " * (one.key.qualified_kind == CLAIMS)
+            raise _NotWritten(Action.REFUSE, f"it is still terminating; {first}repeat the restore when it is gone")
+        if current and content and one.key.qualified_kind == CLAIMS:
+            with suppress(DecodeError):  # a claim in another format is kept like any object
+                self._check_recreated_claim(content, current)
         if stored.value == one.old.value or (current and content and current.value == content.value):
             raise _NotWritten(Action.KEEP, UNCHANGED_NOTE)
         if not self._replace:
@@ -310,6 +315,19 @@ class ObjectPlanner:
                 if not is_dependent:
                     self._require(one, key)
 
+    def _check_recreated_claim(self, old: StoredObject, current: StoredObject) -> None:
+        """Name the volume that still has the data of a claim whose name another one has taken."""
+        if old.metadata.uid == current.metadata.uid or not (name := old.read(pb.Claim).spec.volume_name):
+            return
+        volume = self._current(key_of(VOLUMES, name).encode())
+        if volume and volume.read(pb.Volume).spec.claim.uid == old.metadata.uid:
+            raise _NotWritten(
+                Action.KEEP,
+                f"it was recreated, and its former data is in the unused volume {name}. To bind that again, save any "
+                "new data, stop whatever recreates the claim, delete it, and repeat the restore with --revision "
+                f"{self._source.keyspace.revision}",
+            )
+
     def _check_claim(self, one: _Object, claim: StoredObject) -> None:
         """Keep a claim's binding if its volume is still available to it, and otherwise unbind it."""
         if not (name := claim.read(pb.Claim).spec.volume_name):
@@ -322,8 +340,8 @@ class ObjectPlanner:
             if volume.is_terminating or (is_own and spec.reclaim_policy != "Retain"):
                 raise _NotWritten(
                     Action.REFUSE,
-                    f"its volume {name} is being deleted; repeat the restore when the volume is gone, or when you "
-                    "have set its reclaim policy to Retain",
+                    f"its volume {name} is being deleted; set its reclaim policy to Retain at once to keep its "
+                    "data, and repeat the restore",
                 )
             reserved_for = (spec.claim.namespace, spec.claim.name)
             if is_own or (not spec.claim.uid and reserved_for in (("", ""), (one.key.namespace, one.key.name))):

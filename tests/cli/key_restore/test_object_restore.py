@@ -334,6 +334,37 @@ def test_a_claim_keeps_only_a_volume_that_is_still_its_own(cluster, policy, hold
     assert (volume in cluster.state()) == (holder is not None or policy == "Retain")
 
 
+def add_claim(cluster, volume, policy, **metadata):
+    reference = {"namespace": "shop", "name": "data", "uid": volume}
+    add(cluster, "PersistentVolume", volume, spec={"reclaim_policy": policy, "claim": reference})
+    return add(cluster, "PersistentVolumeClaim", "shop/data", uid=volume, spec={"volume_name": volume}, **metadata)
+
+
+@pytest.mark.parametrize("policy", ["Delete", "Retain"])
+@pytest.mark.parametrize("event", ["none", "claim terminates", "claim is gone", "namespace terminates"])
+def test_the_first_line_says_how_to_keep_a_volume_that_is_about_to_be_erased(cluster, policy, event):
+    claim = add_claim(cluster, "disk", policy)
+    if event == "claim terminates":
+        add_claim(cluster, "disk", policy, **TERMINATING)
+    elif event == "claim is gone":
+        cluster.delete(claim)
+    elif event == "namespace terminates":
+        add(cluster, "Namespace", "shop", **TERMINATING)
+    first = cluster.restore("-n", "shop", "--dry-run").errors.partition("\n")[0]
+    assert ("kubectl patch pv disk" in first) == (policy == "Delete" and event != "none")
+    assert "kubectl patch" not in cluster.restore("-n", "other").errors
+
+
+def test_the_advice_for_a_recreated_claim_binds_its_retained_volume_again(cluster):
+    cluster.delete(add_claim(cluster, "orders", "Retain"))
+    claim = add_claim(cluster, "empty", "Retain")
+    note = cluster.restore("-n", "shop").note("persistentvolumeclaims/shop/data")
+    assert "orders" in note
+    cluster.delete(claim)
+    assert cluster.restore("-n", "shop", *note.split()[-2:]).code == 0
+    assert read(cluster, claim).read(pb.Claim).spec.volume_name == "orders"
+
+
 def test_a_claim_gets_a_new_uid_if_its_next_volume_would_have_the_name_of_another_claims_volume(cluster):
     claim = add(cluster, "PersistentVolumeClaim", "shop/data", uid="1234", spec={"volume_name": "pvc-1234"})
     owned = add(cluster, "ConfigMap", "shop/a", owner=claim)
