@@ -155,7 +155,9 @@ class _Recovery:
         procedures.rejoin(
             self,
             SimpleNamespace(
-                observe=observe, check=partial(require_free_place, own.name, ""), prepare_join=self._set_aside
+                observe=observe,
+                check=partial(require_free_place, own.host_name or own.name, ""),
+                prepare_join=self._set_aside,
             ),
         )
         assert own.data.cluster_id == server.data.cluster_id, "rule 3: a rejoin succeeded outside the cluster"

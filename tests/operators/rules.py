@@ -64,6 +64,8 @@ def _follow(site: Site, own: Machine, text: str, random: Random, depth: int = 0)
         commands += _manual(site, own)
     if "systemctl start" in text:
         own.is_stopped = False
+    if "change this one's host name" in text:
+        own.host_name = f"renamed{next(site.ids)}"
     if not commands or depth == 3:
         return
     line = commands[0] if random.random() < 0.7 else random.choice(commands)

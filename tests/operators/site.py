@@ -55,6 +55,7 @@ class Machine:
     name: str
     address: str
     switch: str = "main"  # machines on one switch reach each other
+    host_name: str = ""  # if the operator has changed it
     is_on: bool = True
     data: Data | None = None
     process: Any = None
@@ -78,7 +79,7 @@ class Machine:
         return f"https://{self.name}:2380"
 
     def as_member(self, member_id: int, name: str = "") -> Member:
-        return Member(member_id, name or self.name, (self.peer_url,), (self.client_url,), False)
+        return Member(member_id, name or self.host_name or self.name, (self.peer_url,), (self.client_url,), False)
 
     def stop(self) -> None:
         self.process = self.leader = None
