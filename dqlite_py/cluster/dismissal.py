@@ -43,8 +43,9 @@ class Dismissal:
             return self
         running = [one for one in others if not one.is_dismissed]
         rivals = [one for kind in _SUCCESSORS for one in running if relation(own, one) is kind]
-        if not rivals:
-            return self
+        if not rivals:  # a twin may run where the member's own cluster lists it now
+            listed = (url for one in running for url in one.listed_url_of(own))
+            return replace(self, urls=tuple(dict.fromkeys((*listed, *self.urls)))[:_MAX_URLS])
         rival = max(rivals, key=lambda one: one.has_leader)
         servers = (url for one in (rival, *running) if one.cluster_id == rival.cluster_id for url in one.client_urls)
         return replace(

@@ -65,6 +65,7 @@ class Presence:
     lineage: Lineage = field(default_factory=Lineage)
     parent_cluster_id: int = 0  # also set if the cluster was created from a backup
     member_ids: tuple[int, ...] = ()
+    member_urls: tuple[str, ...] = ()  # the first listed peer URL of each
     voter_ids: tuple[int, ...] = ()  # empty until the member has replayed its log
     removed_ids: tuple[int, ...] = ()
     has_leader: bool = False  # and it is connected to a majority of the voters
@@ -77,6 +78,11 @@ class Presence:
     def is_sole_voter(self) -> bool:
         """Whether the member commits writes without any other."""
         return self.voter_ids == (self.member_id,)
+
+    def listed_url_of(self, member: Presence) -> list[str]:
+        """Return where this process lists a member of its cluster, if that is not the member's own address."""
+        pairs = zip(self.member_ids, self.member_urls, strict=False) if self.cluster_id == member.cluster_id else ()
+        return [url for member_id, url in pairs if member_id == member.member_id and url not in member.peer_urls]
 
     def encode(self) -> dict[str, Any]:
         """Return the fields for JSON or msgpack."""

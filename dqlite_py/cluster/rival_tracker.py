@@ -70,6 +70,7 @@ class RivalTracker:
         self._first_log_end = log_end
         self._own_urls: Sequence[str] = ()
         self._fixed_urls: Sequence[str] = ()
+        self._listed_elsewhere: list[str] = []  # where a fellow member lists this one, while it has no leader
         self._has_worked = False
         self._settled_urls: set[str] = set()  # they lead to this process, or to a fellow member that has the lineage
         self._expected_urls: Collection[str] = ()
@@ -96,6 +97,8 @@ class RivalTracker:
         missing = {*own.member_ids} - {own.member_id, *around.connected}
         occupied = {*own_urls, *around.urls_of(around.connected)}
         expected = [*around.urls_of(missing), *(url for url in self.lineage.urls if url not in occupied)]
+        self._listed_elsewhere = [] if own.has_leader else self._listed_elsewhere
+        expected += self._listed_elsewhere
         # A clone with a fixed address has no former one, but its original responds at the present one.
         self._fixed_urls = () if around.follows_address else own.peer_urls
         once = [*self._fixed_urls]
@@ -140,6 +143,8 @@ class RivalTracker:
         kind = relation(own, other)
         if kind is Relation.NONE:
             self._settled_urls.add(url)
+            if url in self._expected_urls:
+                self._listed_elsewhere = other.listed_url_of(own) or self._listed_elsewhere
         # Nobody can reach this process at its address, whatever its rank.
         is_displaced = kind is Relation.TWIN and url in self._fixed_urls and not other.is_dismissed
         if is_displaced or must_yield(own, other, is_expected=url in self._expected_urls, has_worked=self._has_worked):

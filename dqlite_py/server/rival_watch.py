@@ -137,6 +137,7 @@ class RivalWatch:
             identity.lookup_urls,
             parent_cluster_id=catalog.parent_cluster_id,
             member_ids=tuple(one.id for one in catalog.members),
+            member_urls=tuple(next(iter(one.peer_urls), "") for one in catalog.members),
             voter_ids=voter_ids,
             removed_ids=catalog.removed_member_ids[-_MAX_REPORTED_REMOVALS:],
             has_leader=bool(raft.leader_id) and 2 * len(reached) > len(voter_ids),

@@ -159,16 +159,21 @@ async def _build_and_run(
         return await server.run(stop)
     except _Dismissed as stopped:
         dismissal = await report_dismissal(membership.datadir, surveyor, stopped.dismissal)
-        if config.join.auto_rejoin and not dismissal.is_clone:  # a clone would ask to replace its original
-            reason = _set_data_aside(membership.datadir.path, disk)
-            if dismissal.has_own_writes:
-                reason += ". That data may have acknowledged writes that the running cluster lacks, so keep a copy"
-            raise StartRefused(reason=reason) from None
-        raise _removed_error(config, dismissal) from None
+        raise _after_dismissal(config, disk, dismissal) from None
     finally:
         workers.close()
         await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         membership.datadir.close()
+
+
+def _after_dismissal(config: ServerConfig, disk: Disk, dismissal: Dismissal) -> StartRefused:
+    """Apply ``--auto-rejoin``, and return the error with which the server exits."""
+    if dismissal.is_clone or not config.join.auto_rejoin:  # a clone would ask to replace its original
+        return _removed_error(config, dismissal)
+    reason = _set_data_aside(config.member.data_dir, disk)
+    if dismissal.has_own_writes:
+        reason += ". That data may have acknowledged writes that the running cluster lacks, so keep a copy"
+    return StartRefused(reason=reason)
 
 
 def _removed_error(config: ServerConfig, dismissal: Dismissal) -> MemberRemoved:

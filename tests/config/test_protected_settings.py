@@ -225,6 +225,7 @@ ITEMS = {
     "feature-gates": ["InitialCorruptCheck=true", "AllBeta=false"],
     "cipher-suites": ["TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_256_GCM_SHA384"],
     "auth-token": ["jwt", "sign-method=HS256", "priv-key=secret"],
+    "cluster-reset-replace": ["a1", "b2"],
     "snapshot-recipients": [KEY, "ssh-ed25519 AAAA operator@example.org", "/etc/recipients.txt"],
 }
 PLURALS = ("URLS", "NAMES", "HOSTS", "FILES", "KEYS", "ORIGINS", "OUTPUTS", "MEMBERS", "...")

@@ -88,6 +88,7 @@ def _presence(site: Site, own: Machine) -> Presence:
         (own.lookup_url,),
         parent_cluster_id=data.parent_cluster_id,
         member_ids=ids,
+        member_urls=tuple(one.peer_urls[0] for one in log.members),
         voter_ids=ids,
         removed_ids=log.removed,
         has_leader=bool(own.leader and own.leader.process),

@@ -15,7 +15,7 @@ def test_no_sequence_of_operators_actions_breaks_a_rule(seed: int) -> None:
     assert set(done) == set(ACTIONS)
 
 
-@pytest.mark.parametrize("number", [11406, 11972, 12832, 33044, 36720])
+@pytest.mark.parametrize("number", [11406, 11972, 12832, 33044, 36720, 77969, 85714])
 def test_the_sequences_that_have_found_defects_pass(number: int) -> None:
     assert broken_rule(number, ACTIONS) == ""
 
