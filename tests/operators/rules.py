@@ -62,6 +62,8 @@ def _follow(site: Site, own: Machine, text: str, random: Random, depth: int = 0)
     commands = re.findall(r"`dqlite-py (service (?:reset|rejoin|uninstall|restore )[^`]*|member remove \w+)`", text)
     if "see docs/disaster-recovery.md" in text:
         commands += _manual(site, own)
+    if f"{own.address}:2379 is not in the cluster's member list" in text:  # the advice is to move its data away
+        commands.append("service uninstall --data")
     if "systemctl start" in text:
         own.is_stopped = False
     if "change this one's host name" in text:
