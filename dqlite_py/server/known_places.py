@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from dqlite_py.cluster.survey import Surveyor, ask_as_peer, ask_before_tls
 from dqlite_py.cluster.tokens import ClusterToken
@@ -33,7 +32,7 @@ def stopped_member_network(directory: str, tls: ServerTls) -> TcpNetwork:
 def stored_link_interface(directory: str) -> str:
     """Return the interface that the member's address belongs to, or "" if it does not follow its address."""
     with suppress(OSError, ValueError):  # the file is a hint
-        return Path(directory, INTERFACE_FILE).read_text().strip()
+        return OsDisk().read(f"{directory}/{INTERFACE_FILE}").decode().strip()
     return ""
 
 
