@@ -1,4 +1,4 @@
-"""What a running member says about itself in a survey."""
+"""The identity and state that a running member reports in a survey."""
 
 from __future__ import annotations
 

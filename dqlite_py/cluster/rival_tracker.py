@@ -1,4 +1,4 @@
-"""What a running member knows about other copies of its data, and whom it asks next. This module performs no I/O."""
+"""Tracks other copies of a running member's data, and schedules its surveys. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class RivalTracker:
         return replace(own, lineage=self.lineage, has_moved=has_moved, log_end=log_end, is_dismissed=is_dismissed)
 
     def due_urls(self, own: Presence, around: Surroundings, now_s: float) -> list[str]:
-        """Return the URLs to ask now. There are none in a healthy cluster that has left no machine behind."""
+        """Return the URLs to ask now. A healthy cluster that has left no machine behind has none after its start."""
         own_urls = (*own.peer_urls, *own.lookup_urls)
         if own_urls != self._own_urls:
             self._own_urls, self._schedule, self._settled_urls = own_urls, {}, set()
@@ -183,7 +183,7 @@ class RivalTracker:
         return record.after_meeting(filter(None, [self.successor]))
 
     def conflicts(self, own: Presence, now_s: float) -> list[Conflict]:
-        """Return what the operator must decide."""
+        """Return the conflicts that the operator must resolve."""
         return [
             _stranded(own, other, now_s - at_s > STALE_AFTER_S) if other.is_dismissed else _running(own, other, url)
             for other, url, at_s, _, from_s in self._sightings.values()

@@ -12,7 +12,7 @@ from dqlite_py.cluster.presence import LogPosition, Presence
 
 
 class Relation(Enum):
-    """What another process is to this one."""
+    """The relation of another process to this one."""
 
     NONE = auto()  # this process, a fellow member, or a member of an unrelated cluster
     TWIN = auto()  # it runs as the same member, on a copy of the disk
@@ -25,7 +25,7 @@ class Relation(Enum):
 
 
 def relation(own: Presence, other: Presence) -> Relation:
-    """Return what ``other`` is to ``own``."""
+    """Return the relation of ``other`` to ``own``."""
     if not other.cluster_id or other.process_id == own.process_id != "":
         return Relation.NONE
     if other.cluster_id == own.cluster_id:

@@ -1,4 +1,4 @@
-"""What a recovery learns about other machines from the survey."""
+"""Converts a survey's replies into the observations on which a recovery decides."""
 
 from __future__ import annotations
 
