@@ -30,7 +30,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "errors.py": "test_errors.py api",
     "http": "http",
     "journal": "journal",
-    "kubernetes.py": "test_kubernetes_storage.py cli",
+    "kubernetes": "test_kubernetes_storage.py cli",
     "kv": "kv watch lease",
     "lease": "lease",
     "loop": "loop",

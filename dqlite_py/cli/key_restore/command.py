@@ -18,7 +18,6 @@ from dqlite_py.cli.installer.k3s import read_k3s, secret_of
 from dqlite_py.cli.key_restore.connection import ClusterConnection
 from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
-from dqlite_py.cli.key_restore.objects import CLAIMS, VOLUMES
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
 from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
@@ -27,7 +26,7 @@ from dqlite_py.cli.key_restore.steps import Action, Step
 from dqlite_py.cli.key_restore.volumes import volume_warnings
 from dqlite_py.cli.service_backups import find_all_backups
 from dqlite_py.errors import DqliteError
-from dqlite_py.kubernetes import prefix_of
+from dqlite_py.kubernetes import CLAIMS, VOLUMES, prefix_of
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.formatting import format_count
 from dqlite_py.system.escaping import printable
@@ -48,17 +47,20 @@ def restore_keys(
         cluster_id = connection.call(rpc_pb2.StatusRequest()).header.cluster_id
         cluster = Keyspace(connection.call, "the cluster's history")
         cluster.status()  # an old server or a missing role is reported before any backup is read
-        for warning in volume_warnings(selection, Keyring(cluster, tokens)):
+        for warning in volume_warnings([selection], Keyring(cluster, tokens)):
             _say(warning)
         finder = SourceFinder(selection, cluster, cluster_id, tokens, files, _say)
         source = finder.find(backup, partial(find_all_backups, directory))
         click.echo(printable(f"Source: {source}, {source.describe_age()}"))
         if source.earlier_revision:
             _say(f"For the state before an earlier deletion, pass --revision {source.earlier_revision}.")
-        restorer = Restorer(selection, source, cluster, connection.call, tokens, options)
         # Without a target, any further deletion would make a repeated command choose a half-restored state.
         has_target = backup.target and (backup.target.unix_s is not None or backup.target.revision)
         repetition = "the command" if has_target else f"the command with --revision {source.keyspace.revision}"
+        old = Keyring(source.keyspace, tokens)
+        restorer = Restorer(
+            selection, old, cluster, connection.call, tokens, options, source_name=str(source), repetition=repetition
+        )
         _report(restorer.run(), options, repetition)
 
 
@@ -88,7 +90,8 @@ def _report(commits: Iterable[list[Step]], options: KeyRestoreOptions, repetitio
         raise
     if events:
         click.echo(_line(Step(b"", f"events ({events})", Action.SKIP, ["they are temporary"]), options), nl=False)
-    totals = ", ".join(f"{action.value[options.dry_run]} {format_count(counts[action])}" for action in Action)
+    actions = [one for one in Action if one is not Action.VANISH or counts[one]]
+    totals = ", ".join(f"{action.value[options.dry_run]} {format_count(counts[action])}" for action in actions)
     click.echo(f"Nothing was changed. The command would {totals}." if options.dry_run else f"{totals.capitalize()}.")
     if has_volumes:
         click.echo("The content of volumes is not restored.")

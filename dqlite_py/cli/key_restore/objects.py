@@ -22,12 +22,20 @@ from dqlite_py.cli.key_restore.encryption import Keyring, Reencrypter
 from dqlite_py.cli.key_restore.keyspace import RestoreRefused
 from dqlite_py.cli.key_restore.observed import ObservedKeys
 from dqlite_py.cli.key_restore.steps import EXISTS_NOTE, LEASE_NOTE, UNCHANGED_NOTE, Action, Step
-from dqlite_py.kubernetes import DEFINITIONS, Definition, ObjectKey, StoredObject, key_of, parse_key, prefix_of
+from dqlite_py.kubernetes import (
+    CLAIMS,
+    DEFINITIONS,
+    VOLUMES,
+    Definition,
+    ObjectKey,
+    StoredObject,
+    key_of,
+    parse_key,
+    prefix_of,
+)
 from dqlite_py.pb import kubernetes_pb2 as pb
 from dqlite_py.pb.kv_pb2 import KeyValue
 
-CLAIMS: Final = "persistentvolumeclaims"
-VOLUMES: Final = "persistentvolumes"
 # Controllers create the default ServiceAccount as soon as the namespace exists, and pods need the other kinds.
 _FIRST_KINDS: Final = (DEFINITIONS, "namespaces", "serviceaccounts", "endpoints", "services", "configmaps", "secrets")
 _ROOT_CA_NAME: Final = "kube-root-ca.crt"  # a ConfigMap that is created along with the default ServiceAccount
@@ -64,7 +72,10 @@ class _Object:
 class ObjectPlanner:
     """Makes one plan. A new planner is needed after the cluster has changed."""
 
-    def __init__(self, source: Keyring, cluster: ObservedKeys, max_request_bytes: int, *, replace: bool) -> None:
+    def __init__(
+        self, source: Keyring, cluster: ObservedKeys, max_request_bytes: int, repetition: str, *, replace: bool
+    ) -> None:
+        self._repetition = repetition
         self._source = source
         self._cluster = cluster
         self._max_request_bytes = max_request_bytes
@@ -324,8 +335,7 @@ class ObjectPlanner:
             raise _NotWritten(
                 Action.KEEP,
                 f"it was recreated, and its former data is in the unused volume {name}. To bind that again, save any "
-                "new data, stop whatever recreates the claim, delete it, and repeat the restore with --revision "
-                f"{self._source.keyspace.revision}",
+                f"new data, stop whatever recreates the claim, delete it, and repeat {self._repetition}",
             )
 
     def _check_claim(self, one: _Object, claim: StoredObject) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import KW_ONLY, dataclass
+from typing import Final, Protocol
 
 from dqlite_py import kubernetes
 from dqlite_py.cli.key_restore.encryption import Keyring
@@ -13,8 +13,6 @@ from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.cli.key_restore.objects import ObjectPlanner
 from dqlite_py.cli.key_restore.observed import ObservedKeys
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
-from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.cli.key_restore.sources import Source
 from dqlite_py.cli.key_restore.steps import EXISTS_NOTE, LEASE_NOTE, UNCHANGED_NOTE, Action, Step, split_into_commits
 from dqlite_py.pb.kv_pb2 import KeyValue
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest, RestoreKeysResponse
@@ -24,30 +22,46 @@ WAVE_DELAY_S: Final = 1.0  # for the garbage collector's watches to deliver the 
 _MAX_PLANS_WITHOUT_PROGRESS: Final = 10
 
 
+class Restorable(Protocol):
+    """The versions that a restore is to write. ``str`` describes them for the audit log."""
+
+    @property
+    def has_roots(self) -> bool:
+        """Whether the user selected a namespace or an object, and not only prefixes."""
+
+    def read(self, source: Keyring, /) -> Iterable[KeyValue]:
+        """Yield every selected key once. Each call starts from the beginning."""
+
+    def names(self, key: kubernetes.ObjectKey, /) -> bool:
+        """Return whether the user named exactly this object."""
+
+
 @dataclass(slots=True)
 class Restorer:
     """Restores a selection from a source into the cluster."""
 
-    selection: Selection
-    source: Source
+    selection: Restorable
+    source: Keyring
     cluster: Keyspace
     send: Callable[[RestoreKeysRequest], RestoreKeysResponse]
     tokens: Sequence[str]
     options: KeyRestoreOptions
+    _: KW_ONLY
+    source_name: str
+    repetition: str  # for advice, such as "the command with --revision 5"
 
     def run(self) -> Iterator[list[Step]]:
         """Yield the steps of each commit once it is durable. Raises RestoreRefused, and the errors of ``send``."""
         max_bytes = self.cluster.status().max_request_bytes
-        source = Keyring(self.source.keyspace, self.tokens)
+        source = self.source
         keyspaces = (self.cluster, source.keyspace)
-        has_objects = bool(self.selection.kind) or any(one.get(kubernetes.SYSTEM_NAMESPACE_KEY) for one in keyspaces)
+        has_objects = self.selection.has_roots or any(one.get(kubernetes.SYSTEM_NAMESPACE_KEY) for one in keyspaces)
         if has_objects:
             objects = [one for one in self.selection.read(source) if _is_object(one.key)]
             yield from self._restore_objects(objects, source, max_bytes)
-        if not self.selection.kind:
-            keys = (one for one in self.selection.read(source) if not (has_objects and _is_object(one.key)))
-            steps = (_plain_step(one, max_bytes, is_kubernetes=has_objects) for one in keys)
-            yield from map(self._restore_plain_keys, split_into_commits(steps, max_bytes))
+        keys = (one for one in self.selection.read(source) if not (has_objects and _is_object(one.key)))
+        steps = (_plain_step(one, max_bytes, is_kubernetes=has_objects) for one in keys)
+        yield from map(self._restore_plain_keys, split_into_commits(steps, max_bytes))
 
     def _restore_plain_keys(self, steps: list[Step]) -> list[Step]:
         """Commit independent keys. A key that a client writes meanwhile keeps the client's value."""
@@ -72,7 +86,8 @@ class Restorer:
         futile_plans, conflict = 0, b""
         while futile_plans < _MAX_PLANS_WITHOUT_PROGRESS:
             observed = ObservedKeys(Keyring(self.cluster, self.tokens))
-            waves = ObjectPlanner(source, observed, max_bytes, replace=self.options.replace).plan(objects, finished)
+            planner = ObjectPlanner(source, observed, max_bytes, self.repetition, replace=self.options.replace)
+            waves = planner.plan(objects, finished)
             futile_plans, conflict = futile_plans + 1, b""
             for steps in self._paced_commits(waves, max_bytes):
                 revisions, conflict = self._commit(steps, observed.revision)
@@ -104,7 +119,7 @@ class Restorer:
         writes = {key: value for step in steps for key, value in step.writes.items()}
         if self.options.dry_run or not writes:
             return {}, b""
-        request = RestoreKeysRequest(selection=str(self.selection), source=printable(str(self.source)))
+        request = RestoreKeysRequest(selection=str(self.selection), source=printable(self.source_name))
         for key, value in writes.items():
             request.keys.add(key=key, value=value, mod_revision=revision_of(key))
         for key in sorted({key for step in steps for key in step.conditions}):

@@ -48,6 +48,15 @@ class Selection:
         """Whether the root is a Namespace."""
         return self.kind == "namespace"
 
+    @property
+    def has_roots(self) -> bool:
+        """Whether a namespace or an object is selected."""
+        return bool(self.kind)
+
+    def names(self, key: ObjectKey) -> bool:
+        """Return whether the user named exactly this object."""
+        return self._is_root(key)
+
     def __str__(self) -> str:
         if not self.kind:
             return f"prefix '{self.prefix.decode(errors='backslashreplace')}'"

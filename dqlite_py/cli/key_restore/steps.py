@@ -25,6 +25,7 @@ class Action(Enum):
     KEEP = "kept", "keep"
     SKIP = "skipped", "skip"  # the key should not return
     REFUSE = "refused", "refuse"  # the key should return, but that would be harmful
+    VANISH = "vanished", "vanish"  # the key was written, and Kubernetes deleted it again
 
 
 @dataclass(slots=True)

@@ -3,32 +3,35 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from dqlite_py.cli.key_restore.encryption import Keyring
-from dqlite_py.cli.key_restore.objects import CLAIMS, VOLUMES
 from dqlite_py.cli.key_restore.observed import ObservedKeys
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.kubernetes import REGISTRY_PREFIX, key_of, prefix_of
+from dqlite_py.kubernetes import CLAIMS, REGISTRY_PREFIX, VOLUMES, key_of, prefix_of
 from dqlite_py.pb import kubernetes_pb2 as pb
 
 _RETAIN_PATCH: Final = '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
 
 
-def volume_warnings(selection: Selection, cluster: Keyring) -> Iterator[str]:
+def volume_warnings(selections: Sequence[Selection], cluster: Keyring) -> Iterator[str]:
     """Yield a warning, with the command that prevents it, for each volume that the deletion may still erase."""
     prefix, observed, unreadable = prefix_of(VOLUMES), ObservedKeys(cluster), 0
-    if not (REGISTRY_PREFIX.startswith(selection.prefix) or selection.prefix.startswith(REGISTRY_PREFIX)):
+    namespaces = {
+        one.name if one.is_namespace else one.namespace
+        for one in selections
+        if REGISTRY_PREFIX.startswith(one.prefix) or one.prefix.startswith(REGISTRY_PREFIX)
+    }
+    if not namespaces:
         return
-    namespace = selection.name if selection.is_namespace else selection.namespace
     for stored in cluster.keyspace.scan(prefix):
         if (spec := _spec_of(cluster, stored.value)) is None:
             unreadable += 1
         elif (
-            spec.reclaim_policy != "Retain" and namespace in ("", spec.claim.namespace) and _ends(spec.claim, observed)
+            spec.reclaim_policy != "Retain" and namespaces & {"", spec.claim.namespace} and _ends(spec.claim, observed)
         ):
             name = stored.key.removeprefix(prefix).decode(errors="replace")
             yield (

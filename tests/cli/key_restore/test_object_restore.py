@@ -184,7 +184,9 @@ def test_a_deleted_definition_returns_before_its_resources(cluster, words):
     assert (cluster.state(), cluster.commits) == (before, [[TILLS, TILL]])
 
 
-@pytest.mark.parametrize("change", [{"version": "v2"}, {"scope": "Cluster"}, {"deletionTimestamp": "now"}])
+@pytest.mark.parametrize(
+    "change", [{"version": "v2"}, {"scope": "Cluster"}, {"deletionTimestamp": "2026-01-01T00:00:00Z"}]
+)
 def test_a_resource_that_its_definition_cannot_read_is_refused_with_its_dependents(cluster, change):
     add_till(cluster)
     add(cluster, "ConfigMap", "shop/a", owner=TILL)
