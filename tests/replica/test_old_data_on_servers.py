@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -139,10 +140,12 @@ def test_starting_a_copy_of_a_running_member_stops_no_member(cluster: Cluster, t
     twin = ServerProcess(address, command)
     try:
         twin.start(wait=False)
-        puts = 0
-        while b"peer connected" not in twin.log() or puts < 30:
+        puts, deadline_s = 0, time.monotonic() + WAIT_S
+        while twin.running or puts < 30:
+            assert time.monotonic() < deadline_s, "the copy has not stopped"
             leader.client.put(b"k", b"%d" % puts)
             puts += 1
+        assert (twin.exit_code, b"is a clone" in twin.log()) == (REFUSED, True)
     finally:
         twin.close()
     cluster.wait_same_revision(WAIT_S)
