@@ -74,10 +74,11 @@ class CallTrace:
         Each function's count is rounded separately. This leaves out the work that is done once per
         batch, so the result does not depend on whether the server formed one batch or a few.
         """
-        totals = Counter(call[1:] for call in self.calls)
+        calls = self.calls[:]  # a thread that was preempted in the profile hook may still append one
+        totals = Counter(call[1:] for call in calls)
         remaining = {function: round(total / requests) for function, total in totals.items()}
         share = CallTrace(jumps=round(self.jumps / requests), statements=round(self.statements / requests))
-        for call in self.calls:
+        for call in calls:
             if remaining[call[1:]]:
                 remaining[call[1:]] -= 1
                 share.calls.append(call)
