@@ -17,6 +17,7 @@ import pytest
 
 QUICK_LEVELS: Final = ("core", "extended")
 TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/", "tests/mutants/", "tests/run/", "tests/surface/")
+QUICK_TIMEOUT_S: Final = 900  # a test that hangs fails by name, and the others still run
 LEVEL: Final = pytest.StashKey[str]()
 
 
@@ -49,6 +50,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.stash[LEVEL] = level
     config.hook.pytest_deselected(items=[item for item in items if not _is_requested(item)])
     items[:] = filter(_is_requested, items)
+    if not config.option.long and config.pluginmanager.hasplugin("timeout"):
+        for item in items:
+            item.add_marker(pytest.mark.timeout(QUICK_TIMEOUT_S))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
