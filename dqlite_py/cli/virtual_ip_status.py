@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
+import click
+
 from dqlite_py.cli.endpoints import CallRefused
 from dqlite_py.cli.installer.keepalived import RUNTIME_DIRECTORY
 from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
@@ -16,6 +18,7 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, member_name
 from dqlite_py.status.problem import Finding, Severity
 from dqlite_py.system.address_choice import is_ip_address
+from dqlite_py.system.escaping import printable
 
 _MOVE_TIMEOUT_S: Final = 6.0
 _POLL_INTERVAL_S: Final = 0.5
@@ -84,7 +87,8 @@ def _recorded_address(view: ClusterView) -> str:
     request = rpc_pb2.RangeRequest(key=RECORD_KEY, serializable=True)
     try:
         response = call_first_available([one.target for one in view.reports], request)[1]
-    except CallRefused:
+    except CallRefused as error:
+        click.echo(printable(f"The holder of the virtual IP was not checked: {error}"), err=True)
         return ""
     address = (parse_record(b"".join(one.value for one in response.kvs)) or {}).get(VIRTUAL_IP, "")
     return str(ip_address(address)) if is_ip_address(address) else ""

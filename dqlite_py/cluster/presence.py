@@ -73,6 +73,8 @@ class Presence:
     has_moved: bool = False  # its data was at another address before this process started
     is_dismissed: bool = False  # it has stopped for good
     last_write: LogPosition = field(default_factory=LogPosition)  # set only by a dismissed member
+    last_write_crc: int | None = None  # of that entry's data, unless it is compacted
+    lacks_askers_write: bool = False  # set only in the response to a dismissed member of the same cluster
 
     @property
     def is_sole_voter(self) -> bool:

@@ -72,6 +72,7 @@ class RivalTracker:
         self._fixed_urls: Sequence[str] = ()
         self._listed_elsewhere: list[str] = []  # where a fellow member lists this one, while it has no leader
         self._has_worked = False
+        self._asking_twin_id = ""  # the process id of the twin that has last reached this process
         self._settled_urls: set[str] = set()  # they lead to this process, or to a fellow member that has the lineage
         self._expected_urls: Collection[str] = ()
         self._schedule: dict[str, tuple[float, float]] = {}  # by URL: the next time, and the interval after it
@@ -87,28 +88,31 @@ class RivalTracker:
 
     def due_urls(self, own: Presence, around: Surroundings, now_s: float) -> list[str]:
         """Return the URLs to ask now. A healthy cluster that has left no machine behind has none after its start."""
-        own_urls = (*own.peer_urls, *own.lookup_urls)
-        if own_urls != self._own_urls:
-            self._own_urls, self._schedule, self._settled_urls = own_urls, {}, set()
-        if around.follows_address:
-            self._remember_own_urls(own)
-        self._has_worked |= own.has_leader
-        self._forget_sightings(around, now_s)
+        self._observe(own, around, now_s)
         missing = {*own.member_ids} - {own.member_id, *around.connected}
-        occupied = {*own_urls, *around.urls_of(around.connected)}
+        occupied = {*self._own_urls, *around.urls_of(around.connected)}
         expected = [*around.urls_of(missing), *(url for url in self.lineage.urls if url not in occupied)]
-        self._listed_elsewhere = [] if own.has_leader else self._listed_elsewhere
         expected += self._listed_elsewhere
-        # A clone with a fixed address has no former one, but its original responds at the present one.
-        self._fixed_urls = () if around.follows_address else own.peer_urls
-        once = [*self._fixed_urls]
         self._expected_urls = {*expected, *around.twin_urls}
+        once = [*self._fixed_urls]
         if self.lineage != Lineage():
             once += (one.peer_urls[0] for one in around.members if one.id in around.connected)
         once += around.virtual_urls if now_s < YOUTH_S else ()
         running = [one.url for one in self._sightings.values() if one.url and not one.other.is_dismissed]
         wanted = [*expected, *around.twin_urls, *running, *(url for url in once if url not in self._settled_urls)]
         return self._take_due(wanted, running, now_s)
+
+    def _observe(self, own: Presence, around: Surroundings, now_s: float) -> None:
+        own_urls = (*own.peer_urls, *own.lookup_urls)
+        if own_urls != self._own_urls:
+            self._own_urls, self._schedule, self._settled_urls = own_urls, {}, set()
+        if around.follows_address:
+            self._remember_own_urls(own)
+        # A clone with a fixed address has no former one, but its original responds at the present one.
+        self._fixed_urls = () if around.follows_address else own.peer_urls
+        if own.has_leader:
+            self._has_worked, self._listed_elsewhere = True, []
+        self._forget_sightings(around, now_s)
 
     def _remember_own_urls(self, own: Presence) -> None:
         """A sole voter has no peer that could notice its clone, so the clone must know where the original was."""
@@ -145,8 +149,9 @@ class RivalTracker:
             self._settled_urls.add(url)
             if url in self._expected_urls:
                 self._listed_elsewhere = other.listed_url_of(own) or self._listed_elsewhere
-        # Nobody can reach this process at its address, whatever its rank.
+        # Nobody can reach this process at its address, whatever its rank. Behind a load balancer, both can be reached.
         is_displaced = kind is Relation.TWIN and url in self._fixed_urls and not other.is_dismissed
+        is_displaced &= other.process_id != self._asking_twin_id
         if is_displaced or must_yield(own, other, is_expected=url in self._expected_urls, has_worked=self._has_worked):
             self.successor = self.successor or other
         else:
@@ -155,6 +160,8 @@ class RivalTracker:
     def on_question(self, own: Presence, other: Presence, now_s: float) -> None:
         """Process the survey of another member. A request can be replayed, so it only makes this one ask back."""
         url = next(iter(other.peer_urls), "")
+        if relation(own, other) is Relation.TWIN:
+            self._asking_twin_id = other.process_id
         if relation(own, other) is not Relation.NONE and _key(other) not in self._sightings:
             self._schedule.clear()
         self._record(own, other, url, now_s)
@@ -170,8 +177,8 @@ class RivalTracker:
             from_s = earlier.reported_from_s if earlier else now_s + (0 if is_rebuild else YIELD_TIME_S)
             self._sightings[_key(other)] = _Sighting(other, url, now_s, own.member_ids, from_s)
 
-    def dismissal(self, own: Presence, around: Surroundings, last_write: LogPosition) -> Dismissal:
-        """Return the record for this member, which has stopped. ``last_write`` is the last write in its log."""
+    def dismissal(self, own: Presence, around: Surroundings, last_write: LogPosition, crc: int | None) -> Dismissal:
+        """Return the record for this member, which has stopped, given the last write in its log and its checksum."""
         if own.member_id in own.removed_ids:
             return Dismissal()
         twin = self.successor if self.successor and relation(own, self.successor) is Relation.TWIN else None
@@ -179,7 +186,7 @@ class RivalTracker:
         if is_fresh and last_write <= self._first_log_end:
             last_write = LogPosition()  # all its writes are from the machine of its original
         urls = dict.fromkeys([*around.urls_of(own.member_ids), *self.lineage.urls, *around.virtual_urls])
-        record = Dismissal(replace(own, is_dismissed=True, last_write=last_write), tuple(urls))
+        record = Dismissal(replace(own, is_dismissed=True, last_write=last_write, last_write_crc=crc), tuple(urls))
         return record.after_meeting(filter(None, [self.successor]))
 
     def conflicts(self, own: Presence, now_s: float) -> list[Conflict]:

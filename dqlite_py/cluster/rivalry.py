@@ -6,6 +6,8 @@ stopped, so two processes do not both yield, although each sees a slightly outda
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
 from enum import Enum, auto
 
 from dqlite_py.cluster.presence import LogPosition, Presence
@@ -115,6 +117,19 @@ def _cluster_rank(one: Presence) -> tuple[int, int, int]:
     return len(one.voter_ids), one.log_end.log_index if one.is_sole_voter else 0, one.cluster_id
 
 
+def compare_logs(own: Presence, asker: Presence, crc_at: Callable[[int], int | None]) -> Presence:
+    """Return ``own`` as the response to ``asker``. ``crc_at`` gives an entry's checksum, or None if it is unknown.
+
+    With a copied disk, one cluster can have two quorums, whose entries differ even if their terms are equal.
+    """
+    if asker.cluster_id != own.cluster_id or asker.last_write_crc is None:
+        return own
+    index = asker.last_write.log_index
+    if index > own.log_end.log_index:
+        return replace(own, lacks_askers_write=own.has_leader or own.log_end.term > asker.last_write.term)
+    return replace(own, lacks_askers_write=crc_at(index) not in (None, asker.last_write_crc))
+
+
 def may_lack_writes(running: Presence, dismissed: Presence) -> bool:
     """Return whether a dismissed member may have acknowledged writes that the cluster of ``running`` lacks.
 
@@ -128,5 +143,5 @@ def may_lack_writes(running: Presence, dismissed: Presence) -> bool:
         return is_clone or dismissed.last_write > (branch.term, branch.log_index)
     if running.cluster_id == dismissed.cluster_id:
         has_own_members = not {*dismissed.member_ids} <= {*running.member_ids, *running.removed_ids}
-        return dismissed.is_sole_voter or (has_own_members and bool(running.voter_ids))
+        return dismissed.is_sole_voter or running.lacks_askers_write or (has_own_members and bool(running.voter_ids))
     return True

@@ -13,9 +13,11 @@ from dqlite_py.cluster.dismissal import Dismissal, record_dismissal
 from dqlite_py.cluster.lineage import load_lineage, store_lineage
 from dqlite_py.cluster.presence import LogPosition, Presence, own_process_id
 from dqlite_py.cluster.rival_tracker import MIN_INTERVAL_S, Conflict, RivalTracker, Surroundings
+from dqlite_py.cluster.rivalry import compare_logs
 from dqlite_py.cluster.survey import Surveyor
 from dqlite_py.config import ServerConfig
 from dqlite_py.config.data_directory import last_peer_urls
+from dqlite_py.crc32 import crc32
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.raft import EntryKind, RawNode
@@ -85,6 +87,12 @@ class RivalWatch:
         """Whether another process goes on in this one's place."""
         return self._tracker.successor is not None
 
+    @property
+    def has_yielded_timeline(self) -> bool:
+        """Whether that process has this one's cluster id, so that their backups could not be told apart."""
+        successor = self._tracker.successor
+        return successor is not None and successor.cluster_id == self._view.transport.identity.cluster_id
+
     async def wait_for_first_look(self) -> None:
         """Wait briefly until nearby rivals have had time to respond; for ever if this member has yielded to one.
 
@@ -107,7 +115,9 @@ class RivalWatch:
         """Return this member's encoded presence, given that of the asker or None. Raises ValueError."""
         own = self._presence()
         if asker is not None:
-            self._tracker.on_question(own, Presence.decode(asker), self._age_s)
+            other = Presence.decode(asker)
+            own = compare_logs(own, other, self._crc_at)
+            self._tracker.on_question(own, other, self._age_s)
             self._log_conflicts()
         return own.encode()
 
@@ -118,7 +128,14 @@ class RivalWatch:
     def dismissal(self) -> Dismissal:
         """Return the record for this member, which serves no client any more. Its log must still be open."""
         last_write = LogPosition() if self._config.join.witness else _last_write(self._view.raft)
-        return self._tracker.dismissal(self._presence(), self._surroundings(), last_write)
+        crc = self._crc_at(last_write.log_index)
+        return self._tracker.dismissal(self._presence(), self._surroundings(), last_write, crc)
+
+    def _crc_at(self, index: int) -> int | None:
+        entries = self._view.raft.log
+        if self._config.join.witness or index < entries.first_index():  # a witness stores no data
+            return None
+        return crc32(entries.slice(index, index + 1, 1)[0].data)
 
     def _has_replayed(self) -> bool:
         return self._view.raft.log.applied >= self._replay_index

@@ -352,7 +352,7 @@ class Server:
 
     async def _shut_down(self, *, is_removed: bool) -> None:
         """Disconnect the clients, and bring the backups up to date."""
-        if self.rivals.has_yielded:  # a clone must not write to its original's backups
+        if self.rivals.has_yielded_timeline:  # a clone must not write to its original's backups
             await self._stop_serving(is_removed=True)
         elif self.host.final_backup.is_required and not is_removed:
             with self.host.final_backup.saving():

@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from dqlite_py.cli.main import main
+from harness.mixed_versions import released_server, runs_as
 from harness.processes import TOKEN, Cluster, ServerProcess, addresses, eventually
 from harness.recovery import reset
 
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.process
 def test_a_clone_stops_for_good_and_its_original_keeps_its_connections() -> None:
     with Cluster(size=2) as cluster:
         first, original = cluster.start().members
+        original.client.put(b"key", b"common")
         original.terminate()
         address = addresses(2, cluster.directory / "clones", proxied=False)[1]
         shutil.copytree(original.address.directory, address.directory)
@@ -28,11 +30,30 @@ def test_a_clone_stops_for_good_and_its_original_keeps_its_connections() -> None
         with closing(ServerProcess(address, command)) as clone:
             clone.start(wait=False)
             assert (clone.wait_exit(), b"is a clone: another" in clone.log()) == (1, True)
+            assert b"acknowledged writes" not in clone.log()
             assert b"peer disconnected" not in original.log()[seen:]
             original.client.put(b"key", b"newest")
             original.terminate()
             clone.start(wait=False)
             assert (clone.wait_exit(), b"is a clone: another" in clone.log()) == (1, True)
+
+
+def test_members_of_the_previous_release_are_not_taken_for_clones(capsys: pytest.CaptureFixture[str]) -> None:
+    with Cluster() as cluster:
+        new, upgraded, old = cluster.members
+        command, environment = upgraded.command[:], dict(upgraded.environment)
+        for member in (upgraded, old):
+            runs_as(cluster, member, released_server())
+        cluster.start()
+        upgraded.command, upgraded.environment = command, environment
+        for member in (old, upgraded, new):
+            member.kill()
+            member.start()
+            cluster.wait_leader().client.put(b"key", b"value")
+        status = ["status", "--cluster", f"--endpoints={new.address.client}"]
+        eventually(lambda: main(status) == 0, "a healthy cluster")
+        for text in (*capsys.readouterr(), *(member.log().decode() for member in cluster.members)):
+            assert not re.search("a clone|copy of the data|two servers", text)
 
 
 @pytest.mark.parametrize("has_newer_write", [True, False])

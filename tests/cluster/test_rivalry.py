@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.cluster.machine_survey import find_twin
 from dqlite_py.cluster.presence import Branch, Lineage, LogPosition, Presence
 from dqlite_py.cluster.rival_tracker import RivalTracker, Surroundings
-from dqlite_py.cluster.rivalry import Relation, must_yield, relation
+from dqlite_py.cluster.rivalry import Relation, compare_logs, may_lack_writes, must_yield, relation
 from dqlite_py.cluster.survey import Reply
 from dqlite_py.replica.contract import Member
 from dqlite_py.system.interfaces import Address, Interface, Network, ServerRoute
@@ -74,6 +74,21 @@ def test_a_clone_with_its_originals_fixed_address_stops_even_if_it_has_connected
     (url,) = tracker.due_urls(clone, Surroundings((), {2, 3}, {}, follows_address=False), 0.0)
     tracker.on_reply(clone, url, OWN, 0.0)
     assert tracker.successor == OWN
+
+
+def test_a_twin_that_can_be_reached_at_a_shared_address_is_not_displaced() -> None:
+    twin, tracker = replace(OWN, process_id="b", has_leader=False), RivalTracker(Lineage(), (), OWN.log_end)
+    (url,) = tracker.due_urls(OWN, Surroundings((), {2, 3}, {}, follows_address=False), 0.0)
+    tracker.on_question(OWN, twin, 0.0)
+    tracker.on_reply(OWN, url, twin, 0.0)
+    assert tracker.successor is None
+
+
+@pytest.mark.parametrize(("index", "crc", "is_lacking"), [(5, 77, False), (5, 78, True), (2, 78, False), (10, 1, True)])
+def test_a_stopped_twin_has_own_writes_if_the_running_log_differs(index: int, crc: int, is_lacking: bool) -> None:
+    twin = replace(OWN, process_id="b", is_dismissed=True, last_write=LogPosition(1, index), last_write_crc=crc)
+    response = compare_logs(replace(OWN, log_end=LogPosition(1, 9)), twin, {5: 77}.get)
+    assert may_lack_writes(response, twin) == is_lacking
 
 
 def test_a_healthy_cluster_asks_nobody() -> None:

@@ -15,6 +15,7 @@ from dqlite_py.cluster.lineage import lineage_after_reset
 from dqlite_py.cluster.presence import Lineage, Presence
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.rival_tracker import RivalTracker, Surroundings
+from dqlite_py.cluster.rivalry import compare_logs
 from dqlite_py.cluster.survey import Outcome, Reply, locate
 from dqlite_py.config.parsing import parse_hex_ids
 from dqlite_py.journal.datadir import MemberIdentity
@@ -61,7 +62,9 @@ def _watch(site: Site, own: Machine, tracker: RivalTracker) -> None:
     data.lineage = tracker.lineage
     reached = [own, *(one for member in data.log.others(data.member_id) for one in site.found(own, member))]
     if tracker.successor or any(_reports_removal(one, own) for one in reached):
-        data.dismissal = tracker.dismissal(_presence(site, own), around, data.log.last_write)
+        data.dismissal = tracker.dismissal(
+            _presence(site, own), around, data.log.last_write, max(data.log.writes, default=None)
+        )
 
 
 def _reports_removal(acceptor: Machine, dialer: Machine) -> bool:
@@ -103,9 +106,11 @@ def survey(site: Site, own: Machine, urls: Iterable[str], asker: Presence | None
         if server := site.dial(own, url):
             fields = ("id", "name", "peer_urls", "client_urls")
             members = [{name: getattr(one, name) for name in fields} for one in server.data.log.members]
-            replies.append(Reply.of(url, state := _presence(site, server), {"members": members}))
+            state = _presence(site, server)
             if asker:
+                state = compare_logs(state, asker, server.data.log.write_at)
                 server.process.tracker.on_question(state, asker, _age_s(site, server))
+            replies.append(Reply.of(url, state, {"members": members}))
         else:
             replies.append(Reply(url, Outcome.NOT_ASKED if own.switch == NO_LINK else Outcome.NO_ANSWER, detail="-"))
     return replies

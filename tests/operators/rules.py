@@ -31,7 +31,7 @@ def check_stranded_writes_are_reported(site: Site, stopped: list[Machine]) -> No
     """Rule 2, for the machines whose servers have just stopped in favour of another."""
     kept = site.given_up.union(*(one.data.log.writes for one in site.machines if one.data and not one.data.dismissal))
     for one in stopped:
-        if one.data.log.writes - kept and one.data.cluster_id not in site.split_clusters:
+        if one.data.log.writes - kept:
             assert "writes" in status(site, one)[0], f"rule 2: nothing reports the writes that only {one.name} has"
             winner = site.dial(one, one.data.dismissal.successor_url)
             if winner and winner.data.cluster_id == one.data.dismissal.successor_id:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
@@ -22,6 +21,10 @@ class Log:
     last_write: LogPosition = field(default_factory=LogPosition)
     writes: frozenset[int] = frozenset()
     removed: tuple[int, ...] = ()
+    write_by_index: dict[int, int] = field(default_factory=dict)
+
+    def write_at(self, index: int) -> int:
+        return self.write_by_index.get(index, 0)
 
     def then(self, terms: int = 0, **changes) -> Log:
         return replace(self, end=LogPosition(self.end.term + terms, self.end.log_index + 1), **changes)
@@ -92,8 +95,6 @@ class Site:
         self.ids = count(0x10)
         self.backups: list[Data] = []
         self.given_up: set[int] = set()
-        self.acknowledged: defaultdict[int, set[int]] = defaultdict(set)  # by cluster id
-        self.split_clusters: set[int] = set()  # an outdated copy of a disk has helped to form a second quorum
         self.history: list[str] = []
         self._hosts: dict[str, str] = {}
 
@@ -154,8 +155,6 @@ class Site:
                 one.data.has_diverged = True
                 one.stop()
             return
-        if followers and not self.acknowledged[leader.data.cluster_id] <= log.writes:
-            self.split_clusters.add(leader.data.cluster_id)
         group = {one.data.member_id: one for one in (leader, *followers)}
         members = tuple(group[one.id].as_member(one.id, one.name) if one.id in group else one for one in log.members)
         for one in group.values():
@@ -169,8 +168,8 @@ class Site:
 
     def write(self, leader: Machine) -> None:
         log = leader.data.log.then(writes=leader.data.log.writes | {next(self.ids)})
-        self.commit(leader, replace(log, last_write=log.end))
-        self.acknowledged[leader.data.cluster_id] |= log.writes
+        write_by_index = log.write_by_index | {log.end.log_index: max(log.writes)}
+        self.commit(leader, replace(log, last_write=log.end, write_by_index=write_by_index))
 
     def discard(self, machine: Machine) -> None:
         """Delete a machine's data, or set it aside, in a command that says so."""
