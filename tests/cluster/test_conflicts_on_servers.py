@@ -41,18 +41,19 @@ def test_a_clone_stops_for_good_and_its_original_keeps_its_connections() -> None
 def test_members_of_the_previous_release_are_not_taken_for_clones(capsys: pytest.CaptureFixture[str]) -> None:
     with Cluster() as cluster:
         new, upgraded, old = cluster.members
-        command, environment = upgraded.command[:], dict(upgraded.environment)
         for member in (upgraded, old):
             runs_as(cluster, member, released_server())
         cluster.start()
-        upgraded.command, upgraded.environment = command, environment
+        runs_as(cluster, upgraded, cluster.product)
         for member in (old, upgraded, new):
             member.kill()
             member.start()
             cluster.wait_leader().client.put(b"key", b"value")
-        status = ["status", "--cluster", f"--endpoints={new.address.client}"]
-        eventually(lambda: main(status) == 0, "a healthy cluster")
-        for text in (*capsys.readouterr(), *(member.log().decode() for member in cluster.members)):
+        cluster.wait_same_revision()
+        main(["status", "--cluster", f"--endpoints={new.address.client}"])
+        report = "".join(capsys.readouterr())
+        assert "different versions" in report
+        for text in (report, *(member.log().decode() for member in cluster.members)):
             assert not re.search("a clone|copy of the data|two servers", text)
 
 
