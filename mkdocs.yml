@@ -102,6 +102,7 @@ nav:
           - backup.md
           - backup-storage.md
           - restore-keys.md
+          - restore-rules.md
           - point-in-time-recovery.md
           - disaster-recovery.md
           - conflicts.md

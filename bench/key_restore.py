@@ -29,22 +29,22 @@ from harness.products import Dqlite, Options
 
 OBJECTS_PER_NAMESPACE: Final = 1000
 VALUE_BYTES: Final = 1900  # which compress to about half
-KINDS: Final = ("ConfigMap", "Secret", "ServiceAccount", "StatefulSet", "Pod")
+KINDS: Final = ("ConfigMap", "Secret", "ServiceAccount", "StatefulSet", "Role")
 ROUNDS: Final = 3
 RESTORED: Final = "team-0"
 MAX_TXN_OPS: Final = 128
 
 
 def namespace_objects(namespace: str) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys and values of a namespace. Each pod has an owner."""
+    """Yield the keys and values of a namespace. Each Role has an owner."""
     rng = random.Random(namespace)
     yield key_of("namespaces", namespace).encode(), encode_object("v1", "Namespace", pb.Object())
     for number in range(OBJECTS_PER_NAMESPACE):
         kind, name = KINDS[number % len(KINDS)], f"app-{number // len(KINDS)}"
         filler = rng.randbytes(VALUE_BYTES // 2).hex().encode()
         metadata = pb.Metadata(name=name, uid=f"{namespace}-{number}", annotations={"filler": filler})
-        if kind == "Pod":
-            metadata.owner_references.add(kind="StatefulSet", name=name, uid=f"{namespace}-{number - 1}")
+        if kind == "Role":
+            metadata.owner_references.add(kind="ServiceAccount", name=name, uid=f"{namespace}-{number - 2}")
         yield key_of(plural(kind), name, namespace).encode(), encode_object("v1", kind, pb.Object(metadata=metadata))
 
 

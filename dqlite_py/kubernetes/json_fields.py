@@ -25,40 +25,49 @@ def read_fields(document: Any, message: Message) -> None:
         if isinstance(target, Message):
             read_fields(value, target)
         elif isinstance(target, MutableMapping):
-            target.update(
-                {name: text.encode() for name, text in value.items()} if field.name == "annotations" else value
-            )
+            target.update({key: _from_scalar(field.json_name, text) for key, text in value.items()})
         elif field.message_type:
             for item in value:
                 read_fields(item, target.add())
         elif isinstance(target, MutableSequence):
             target.extend(value)
         else:
-            setattr(message, field.name, b64decode(value) if isinstance(target, bytes) else value)
+            setattr(message, field.name, _from_scalar(field.json_name, value))
 
 
 def write_fields(document: dict[str, Any], old: Message, new: Message) -> None:
     """Apply the differences between two messages to the document from which ``old`` was read.
 
-    Unknown fields are preserved. A list of messages must therefore keep its length and order, or become empty.
+    Unknown fields are preserved. A list of messages must therefore keep its length and order, unless it
+    was or becomes empty.
     """
     before, after = ({field.json_name: value for field, value in one.ListFields()} for one in (old, new))
     for name in before.keys() - after.keys():
         del document[name]
     for name, value in after.items():
         if name not in before or value != before[name]:
-            document[name] = _changed(document.get(name), before.get(name), value)
+            document[name] = _changed(name, document.get(name), before.get(name), value)
 
 
-def _changed(document: Any, old: Any, new: Any) -> Any:
+def _changed(name: str, document: Any, old: Any, new: Any) -> Any:
     if isinstance(new, pb.Time):
         return datetime.fromtimestamp(new.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     if isinstance(new, Message):
         write_fields(document := document or {}, old or type(new)(), new)
         return document
     if isinstance(new, MutableMapping):
-        return {name: text.decode() if isinstance(text, bytes) else text for name, text in sorted(new.items())}
-    if isinstance(new, MutableSequence):
-        is_nested = isinstance(new[0], Message)
-        return [_changed(*item) for item in zip(document, old, new, strict=True)] if is_nested else list(new)
-    return b64encode(new).decode() if isinstance(new, bytes) else new
+        return {key: _to_scalar(name, value) for key, value in sorted(new.items())}
+    if not isinstance(new, MutableSequence):
+        return _to_scalar(name, new)
+    if old and isinstance(new[0], Message):
+        return [_changed(name, *item) for item in zip(document, old, new, strict=True)]
+    return [_changed(name, None, None, item) for item in new]
+
+
+def _from_scalar(name: str, value: Any) -> Any:
+    """Annotations are text, which our messages hold as bytes because Kubernetes does not enforce UTF-8."""
+    return value.encode() if name == "annotations" else b64decode(value or "") if name == "data" else value
+
+
+def _to_scalar(name: str, value: Any) -> Any:
+    return value.decode() if name == "annotations" else b64encode(value).decode() if name == "data" else value

@@ -122,9 +122,9 @@ def key_of(qualified_kind: str, name: str, namespace: str = "") -> ObjectKey:
     return ObjectKey(group, kind, namespace, name)
 
 
-def prefix_of(qualified_kind: str) -> bytes:
-    """Return the prefix of the keys of all objects of a kind."""
-    return key_of(qualified_kind, "").encode() + b"/"
+def prefix_of(qualified_kind: str, namespace: str = "") -> bytes:
+    """Return the prefix of the keys of all objects of a kind, or of those in one namespace."""
+    return key_of(qualified_kind, "", namespace).encode() + b"/"
 
 
 def plural(kind: str) -> str:

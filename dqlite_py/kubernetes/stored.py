@@ -24,6 +24,7 @@ _PROTOBUF_MAGIC: Final = b"k8s\0"
 _ENCRYPTION_HEADER: Final = re.compile(rb"k8s:enc:\w+:v\d+:(?:[^:]*T\d\d:\d\d:\d\d(?:Z|[+-]\d\d:\d\d)|[^:]*):")
 _BINDING_ANNOTATIONS: Final = ("pv.kubernetes.io/bind-completed", "pv.kubernetes.io/bound-by-controller")
 _MALFORMED: Final = (DecodeError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
+ACCOUNT_CREDENTIAL: Final = "kubernetes.io/service-account-token"  # the type of a token Secret
 ACCOUNT_NAME: Final = "kubernetes.io/service-account.name"  # an annotation of a token Secret
 ACCOUNT_UID: Final = "kubernetes.io/service-account.uid"
 _BUILT_IN_VERSION: Final = re.compile(r"(\w+/|[\w.]+\.k8s\.io/)?\w+")
@@ -34,7 +35,6 @@ _ALWAYS_MANAGED: Final = frozenset((
 _MANAGING_OWNERS: Final = {
     "ControllerRevision": ("DaemonSet", "StatefulSet"),
     "Job": ("CronJob", "HelmChart"),
-    "PersistentVolumeClaim": ("Pod",),
     "Pod": ("DaemonSet", "Job", "Node", "ReplicaSet", "ReplicationController", "StatefulSet"),
     "ReplicaSet": ("Deployment",),
     "ResourceClaim": ("Pod",),
@@ -84,15 +84,6 @@ class StoredObject:
         return self.metadata.HasField("deletion_timestamp")
 
     @property
-    def is_adoptable(self) -> bool:
-        """Whether this is a ReplicaSet's pod or a StatefulSet's claim, which would be adopted if it had no owner."""
-        owners = [(one.api_version, one.kind) for one in self.metadata.owner_references]
-        if (self.api_version, self.kind, owners) == ("v1", "PersistentVolumeClaim", [("apps/v1", "StatefulSet")]):
-            return True
-        is_replica = (self.api_version, self.kind, owners) == ("v1", "Pod", [("apps/v1", "ReplicaSet")])
-        return is_replica and self.read(pb.Pod).status.phase in ("Pending", "Running")
-
-    @property
     def built_in_kind(self) -> str:
         """The kind if Kubernetes defines it, and otherwise empty. Custom resources may reuse a name such as Job."""
         return self.kind if _BUILT_IN_VERSION.fullmatch(self.api_version) else ""
@@ -126,17 +117,23 @@ class StoredObject:
         owners = metadata.owner_references
         if kind in _ALWAYS_MANAGED or any(one.kind in _MANAGING_OWNERS.get(kind, ()) for one in owners):
             return True
+        if kind == "PersistentVolumeClaim":  # of an ephemeral volume; a pod may also own a StatefulSet's claim
+            return any(one.kind == "Pod" and metadata.name.startswith(f"{one.name}-") for one in owners)
         if kind in ("Pod", "EndpointSlice"):
             return any(one.controller for one in owners)
+        marks = _MANAGEMENT_MARKS.get(kind, ())
+        return any(one in metadata.labels or one in metadata.annotations for one in marks) or self._awaits_cleanup()
+
+    def _awaits_cleanup(self) -> bool:
         try:
-            if kind == "Job":
+            if self.built_in_kind == "Job":
                 return self.read(pb.Job).spec.HasField("ttl_seconds_after_finished") and self.has_finished()
-            if kind == "PersistentVolume":
+            if self.built_in_kind == "PersistentVolume":
                 volume = self.read(pb.Volume)
                 return volume.spec.reclaim_policy == "Delete" and volume.status.phase in ("Released", "Failed")
         except DecodeError:
             return False
-        return any(one in metadata.labels or one in metadata.annotations for one in _MANAGEMENT_MARKS.get(kind, ()))
+        return False
 
     def has_finished(self) -> bool:
         """Return whether a Job or a pod has succeeded or failed for good. Raises DecodeError."""
@@ -194,15 +191,30 @@ class StoredObject:
                 reference.uid = owner.uid
 
     def remove_owners(self) -> None:
-        """Remove the owner references from the value of a built-in object."""
+        """Remove the owner references."""
+        self.metadata.ClearField("owner_references")
         with self.edit(pb.Object) as message:
             message.metadata.ClearField("owner_references")
 
+    def cancel_deletion(self) -> None:
+        """Make a terminating object an ordinary one again, which the API server does not allow."""
+        with self.edit(pb.Object) as message:
+            message.metadata.ClearField("deletion_timestamp")
+            message.metadata.ClearField("deletion_grace_period_seconds")
+        self.metadata = message.metadata
+
+    def reset_status(self, message_type: type[Any], status: Message) -> None:
+        """Replace the whole status, including the fields that ``message_type`` does not describe."""
+        with self.edit(message_type) as message:
+            message.ClearField("status")
+        with self.edit(message_type) as message:
+            message.MergeFrom(message_type(status=status))
+
     def unbind_claim(self) -> None:
         """Make a PersistentVolumeClaim pending, so that Kubernetes finds or provisions another volume."""
+        self.reset_status(pb.Claim, pb.Status(phase="Pending"))
         with self.edit(pb.Claim) as claim:
             claim.spec.ClearField("volume_name")
-            claim.status.CopyFrom(pb.Status(phase="Pending"))
             for name in _BINDING_ANNOTATIONS:
                 claim.metadata.annotations.pop(name, None)
 

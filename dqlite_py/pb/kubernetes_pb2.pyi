@@ -198,12 +198,14 @@ class Metadata(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     CREATION_TIMESTAMP_FIELD_NUMBER: _builtins.int
     DELETION_TIMESTAMP_FIELD_NUMBER: _builtins.int
+    DELETION_GRACE_PERIOD_SECONDS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
     OWNER_REFERENCES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     uid: _builtins.str
     generation: _builtins.int
+    deletion_grace_period_seconds: _builtins.int
     @_builtins.property
     def creation_timestamp(self) -> Global___Time: ...
     @_builtins.property
@@ -222,16 +224,19 @@ class Metadata(_message.Message):
         generation: _builtins.int | None = ...,
         creation_timestamp: Global___Time | None = ...,
         deletion_timestamp: Global___Time | None = ...,
+        deletion_grace_period_seconds: _builtins.int | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         annotations: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         owner_references: _abc.Iterable[Global___OwnerReference] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_creation_timestamp", b"_creation_timestamp", "_deletion_timestamp", b"_deletion_timestamp", "_generation", b"_generation", "_name", b"_name", "_uid", b"_uid", "creation_timestamp", b"creation_timestamp", "deletion_timestamp", b"deletion_timestamp", "generation", b"generation", "name", b"name", "uid", b"uid"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_creation_timestamp", b"_creation_timestamp", "_deletion_grace_period_seconds", b"_deletion_grace_period_seconds", "_deletion_timestamp", b"_deletion_timestamp", "_generation", b"_generation", "_name", b"_name", "_uid", b"_uid", "creation_timestamp", b"creation_timestamp", "deletion_grace_period_seconds", b"deletion_grace_period_seconds", "deletion_timestamp", b"deletion_timestamp", "generation", b"generation", "name", b"name", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_creation_timestamp", b"_creation_timestamp", "_deletion_timestamp", b"_deletion_timestamp", "_generation", b"_generation", "_name", b"_name", "_uid", b"_uid", "annotations", b"annotations", "creation_timestamp", b"creation_timestamp", "deletion_timestamp", b"deletion_timestamp", "generation", b"generation", "labels", b"labels", "name", b"name", "owner_references", b"owner_references", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_creation_timestamp", b"_creation_timestamp", "_deletion_grace_period_seconds", b"_deletion_grace_period_seconds", "_deletion_timestamp", b"_deletion_timestamp", "_generation", b"_generation", "_name", b"_name", "_uid", b"_uid", "annotations", b"annotations", "creation_timestamp", b"creation_timestamp", "deletion_grace_period_seconds", b"deletion_grace_period_seconds", "deletion_timestamp", b"deletion_timestamp", "generation", b"generation", "labels", b"labels", "name", b"name", "owner_references", b"owner_references", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__creation_timestamp: _TypeAlias = _typing.Literal["creation_timestamp"]  # noqa: Y015
     _WhichOneofArgType__creation_timestamp: _TypeAlias = _typing.Literal["_creation_timestamp", b"_creation_timestamp"]  # noqa: Y015
+    _WhichOneofReturnType__deletion_grace_period_seconds: _TypeAlias = _typing.Literal["deletion_grace_period_seconds"]  # noqa: Y015
+    _WhichOneofArgType__deletion_grace_period_seconds: _TypeAlias = _typing.Literal["_deletion_grace_period_seconds", b"_deletion_grace_period_seconds"]  # noqa: Y015
     _WhichOneofReturnType__deletion_timestamp: _TypeAlias = _typing.Literal["deletion_timestamp"]  # noqa: Y015
     _WhichOneofArgType__deletion_timestamp: _TypeAlias = _typing.Literal["_deletion_timestamp", b"_deletion_timestamp"]  # noqa: Y015
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
@@ -242,6 +247,8 @@ class Metadata(_message.Message):
     _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__creation_timestamp) -> _WhichOneofReturnType__creation_timestamp | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deletion_grace_period_seconds) -> _WhichOneofReturnType__deletion_grace_period_seconds | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__deletion_timestamp) -> _WhichOneofReturnType__deletion_timestamp | None: ...
     @_typing.overload
@@ -331,36 +338,71 @@ class Service(_message.Message):
     class Spec(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
+        @_typing.final
+        class SelectorEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
         PORTS_FIELD_NUMBER: _builtins.int
+        SELECTOR_FIELD_NUMBER: _builtins.int
         CLUSTER_IP_FIELD_NUMBER: _builtins.int
         HEALTH_CHECK_NODE_PORT_FIELD_NUMBER: _builtins.int
+        IP_FAMILY_POLICY_FIELD_NUMBER: _builtins.int
         CLUSTER_IPS_FIELD_NUMBER: _builtins.int
+        IP_FAMILIES_FIELD_NUMBER: _builtins.int
         cluster_ip: _builtins.str
         health_check_node_port: _builtins.int
+        ip_family_policy: _builtins.str
         @_builtins.property
         def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___Service.Port]: ...
         @_builtins.property
+        def selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        @_builtins.property
         def cluster_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        @_builtins.property
+        def ip_families(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         def __init__(
             self,
             *,
             ports: _abc.Iterable[Global___Service.Port] | None = ...,
+            selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
             cluster_ip: _builtins.str | None = ...,
             health_check_node_port: _builtins.int | None = ...,
+            ip_family_policy: _builtins.str | None = ...,
             cluster_ips: _abc.Iterable[_builtins.str] | None = ...,
+            ip_families: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_ip", b"_cluster_ip", "_health_check_node_port", b"_health_check_node_port", "cluster_ip", b"cluster_ip", "health_check_node_port", b"health_check_node_port"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_ip", b"_cluster_ip", "_health_check_node_port", b"_health_check_node_port", "_ip_family_policy", b"_ip_family_policy", "cluster_ip", b"cluster_ip", "health_check_node_port", b"health_check_node_port", "ip_family_policy", b"ip_family_policy"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_ip", b"_cluster_ip", "_health_check_node_port", b"_health_check_node_port", "cluster_ip", b"cluster_ip", "cluster_ips", b"cluster_ips", "health_check_node_port", b"health_check_node_port", "ports", b"ports"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_ip", b"_cluster_ip", "_health_check_node_port", b"_health_check_node_port", "_ip_family_policy", b"_ip_family_policy", "cluster_ip", b"cluster_ip", "cluster_ips", b"cluster_ips", "health_check_node_port", b"health_check_node_port", "ip_families", b"ip_families", "ip_family_policy", b"ip_family_policy", "ports", b"ports", "selector", b"selector"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__cluster_ip: _TypeAlias = _typing.Literal["cluster_ip"]  # noqa: Y015
         _WhichOneofArgType__cluster_ip: _TypeAlias = _typing.Literal["_cluster_ip", b"_cluster_ip"]  # noqa: Y015
         _WhichOneofReturnType__health_check_node_port: _TypeAlias = _typing.Literal["health_check_node_port"]  # noqa: Y015
         _WhichOneofArgType__health_check_node_port: _TypeAlias = _typing.Literal["_health_check_node_port", b"_health_check_node_port"]  # noqa: Y015
+        _WhichOneofReturnType__ip_family_policy: _TypeAlias = _typing.Literal["ip_family_policy"]  # noqa: Y015
+        _WhichOneofArgType__ip_family_policy: _TypeAlias = _typing.Literal["_ip_family_policy", b"_ip_family_policy"]  # noqa: Y015
         @_typing.overload
         def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_ip) -> _WhichOneofReturnType__cluster_ip | None: ...
         @_typing.overload
         def WhichOneof(self, oneof_group: _WhichOneofArgType__health_check_node_port) -> _WhichOneofReturnType__health_check_node_port | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__ip_family_policy) -> _WhichOneofReturnType__ip_family_policy | None: ...
 
     METADATA_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -797,24 +839,32 @@ class Job(_message.Message):
     class Spec(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
+        SELECTOR_FIELD_NUMBER: _builtins.int
         TTL_SECONDS_AFTER_FINISHED_FIELD_NUMBER: _builtins.int
         SUSPEND_FIELD_NUMBER: _builtins.int
         ttl_seconds_after_finished: _builtins.int
         suspend: _builtins.bool
+        @_builtins.property
+        def selector(self) -> Global___Selector: ...
         def __init__(
             self,
             *,
+            selector: Global___Selector | None = ...,
             ttl_seconds_after_finished: _builtins.int | None = ...,
             suspend: _builtins.bool | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["_suspend", b"_suspend", "_ttl_seconds_after_finished", b"_ttl_seconds_after_finished", "suspend", b"suspend", "ttl_seconds_after_finished", b"ttl_seconds_after_finished"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_selector", b"_selector", "_suspend", b"_suspend", "_ttl_seconds_after_finished", b"_ttl_seconds_after_finished", "selector", b"selector", "suspend", b"suspend", "ttl_seconds_after_finished", b"ttl_seconds_after_finished"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_suspend", b"_suspend", "_ttl_seconds_after_finished", b"_ttl_seconds_after_finished", "suspend", b"suspend", "ttl_seconds_after_finished", b"ttl_seconds_after_finished"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_selector", b"_selector", "_suspend", b"_suspend", "_ttl_seconds_after_finished", b"_ttl_seconds_after_finished", "selector", b"selector", "suspend", b"suspend", "ttl_seconds_after_finished", b"ttl_seconds_after_finished"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__selector: _TypeAlias = _typing.Literal["selector"]  # noqa: Y015
+        _WhichOneofArgType__selector: _TypeAlias = _typing.Literal["_selector", b"_selector"]  # noqa: Y015
         _WhichOneofReturnType__suspend: _TypeAlias = _typing.Literal["suspend"]  # noqa: Y015
         _WhichOneofArgType__suspend: _TypeAlias = _typing.Literal["_suspend", b"_suspend"]  # noqa: Y015
         _WhichOneofReturnType__ttl_seconds_after_finished: _TypeAlias = _typing.Literal["ttl_seconds_after_finished"]  # noqa: Y015
         _WhichOneofArgType__ttl_seconds_after_finished: _TypeAlias = _typing.Literal["_ttl_seconds_after_finished", b"_ttl_seconds_after_finished"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__selector) -> _WhichOneofReturnType__selector | None: ...
         @_typing.overload
         def WhichOneof(self, oneof_group: _WhichOneofArgType__suspend) -> _WhichOneofReturnType__suspend | None: ...
         @_typing.overload
@@ -826,22 +876,30 @@ class Job(_message.Message):
 
         TYPE_FIELD_NUMBER: _builtins.int
         STATUS_FIELD_NUMBER: _builtins.int
+        LAST_TRANSITION_TIME_FIELD_NUMBER: _builtins.int
         type: _builtins.str
         status: _builtins.str
+        @_builtins.property
+        def last_transition_time(self) -> Global___Time: ...
         def __init__(
             self,
             *,
             type: _builtins.str | None = ...,
             status: _builtins.str | None = ...,
+            last_transition_time: Global___Time | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "_type", b"_type", "status", b"status", "type", b"type"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_last_transition_time", b"_last_transition_time", "_status", b"_status", "_type", b"_type", "last_transition_time", b"last_transition_time", "status", b"status", "type", b"type"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "_type", b"_type", "status", b"status", "type", b"type"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_transition_time", b"_last_transition_time", "_status", b"_status", "_type", b"_type", "last_transition_time", b"last_transition_time", "status", b"status", "type", b"type"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__last_transition_time: _TypeAlias = _typing.Literal["last_transition_time"]  # noqa: Y015
+        _WhichOneofArgType__last_transition_time: _TypeAlias = _typing.Literal["_last_transition_time", b"_last_transition_time"]  # noqa: Y015
         _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
         _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
         _WhichOneofReturnType__type: _TypeAlias = _typing.Literal["type"]  # noqa: Y015
         _WhichOneofArgType__type: _TypeAlias = _typing.Literal["_type", b"_type"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__last_transition_time) -> _WhichOneofReturnType__last_transition_time | None: ...
         @_typing.overload
         def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
         @_typing.overload
@@ -901,32 +959,556 @@ class Job(_message.Message):
 Global___Job: _TypeAlias = Job  # noqa: Y015
 
 @_typing.final
-class Pod(_message.Message):
+class CronJob(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Spec(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SUSPEND_FIELD_NUMBER: _builtins.int
+        suspend: _builtins.bool
+        def __init__(
+            self,
+            *,
+            suspend: _builtins.bool | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_suspend", b"_suspend", "suspend", b"suspend"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_suspend", b"_suspend", "suspend", b"suspend"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__suspend: _TypeAlias = _typing.Literal["suspend"]  # noqa: Y015
+        _WhichOneofArgType__suspend: _TypeAlias = _typing.Literal["_suspend", b"_suspend"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__suspend) -> _WhichOneofReturnType__suspend | None: ...
+
+    @_typing.final
+    class JobReference(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KIND_FIELD_NUMBER: _builtins.int
+        NAMESPACE_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        UID_FIELD_NUMBER: _builtins.int
+        API_VERSION_FIELD_NUMBER: _builtins.int
+        kind: _builtins.str
+        namespace: _builtins.str
+        name: _builtins.str
+        uid: _builtins.str
+        api_version: _builtins.str
+        def __init__(
+            self,
+            *,
+            kind: _builtins.str | None = ...,
+            namespace: _builtins.str | None = ...,
+            name: _builtins.str | None = ...,
+            uid: _builtins.str | None = ...,
+            api_version: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_api_version", b"_api_version", "_kind", b"_kind", "_name", b"_name", "_namespace", b"_namespace", "_uid", b"_uid", "api_version", b"api_version", "kind", b"kind", "name", b"name", "namespace", b"namespace", "uid", b"uid"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_api_version", b"_api_version", "_kind", b"_kind", "_name", b"_name", "_namespace", b"_namespace", "_uid", b"_uid", "api_version", b"api_version", "kind", b"kind", "name", b"name", "namespace", b"namespace", "uid", b"uid"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__api_version: _TypeAlias = _typing.Literal["api_version"]  # noqa: Y015
+        _WhichOneofArgType__api_version: _TypeAlias = _typing.Literal["_api_version", b"_api_version"]  # noqa: Y015
+        _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
+        _WhichOneofArgType__kind: _TypeAlias = _typing.Literal["_kind", b"_kind"]  # noqa: Y015
+        _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
+        _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
+        _WhichOneofReturnType__namespace: _TypeAlias = _typing.Literal["namespace"]  # noqa: Y015
+        _WhichOneofArgType__namespace: _TypeAlias = _typing.Literal["_namespace", b"_namespace"]  # noqa: Y015
+        _WhichOneofReturnType__uid: _TypeAlias = _typing.Literal["uid"]  # noqa: Y015
+        _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__api_version) -> _WhichOneofReturnType__api_version | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__kind) -> _WhichOneofReturnType__kind | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__namespace) -> _WhichOneofReturnType__namespace | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
+
+    @_typing.final
+    class Status(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ACTIVE_FIELD_NUMBER: _builtins.int
+        LAST_SCHEDULE_TIME_FIELD_NUMBER: _builtins.int
+        LAST_SUCCESSFUL_TIME_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def active(self) -> _containers.RepeatedCompositeFieldContainer[Global___CronJob.JobReference]: ...
+        @_builtins.property
+        def last_schedule_time(self) -> Global___Time: ...
+        @_builtins.property
+        def last_successful_time(self) -> Global___Time: ...
+        def __init__(
+            self,
+            *,
+            active: _abc.Iterable[Global___CronJob.JobReference] | None = ...,
+            last_schedule_time: Global___Time | None = ...,
+            last_successful_time: Global___Time | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_last_schedule_time", b"_last_schedule_time", "_last_successful_time", b"_last_successful_time", "last_schedule_time", b"last_schedule_time", "last_successful_time", b"last_successful_time"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_schedule_time", b"_last_schedule_time", "_last_successful_time", b"_last_successful_time", "active", b"active", "last_schedule_time", b"last_schedule_time", "last_successful_time", b"last_successful_time"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__last_schedule_time: _TypeAlias = _typing.Literal["last_schedule_time"]  # noqa: Y015
+        _WhichOneofArgType__last_schedule_time: _TypeAlias = _typing.Literal["_last_schedule_time", b"_last_schedule_time"]  # noqa: Y015
+        _WhichOneofReturnType__last_successful_time: _TypeAlias = _typing.Literal["last_successful_time"]  # noqa: Y015
+        _WhichOneofArgType__last_successful_time: _TypeAlias = _typing.Literal["_last_successful_time", b"_last_successful_time"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__last_schedule_time) -> _WhichOneofReturnType__last_schedule_time | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__last_successful_time) -> _WhichOneofReturnType__last_successful_time | None: ...
+
     METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def metadata(self) -> Global___Metadata: ...
     @_builtins.property
-    def status(self) -> Global___Status: ...
+    def spec(self) -> Global___CronJob.Spec: ...
+    @_builtins.property
+    def status(self) -> Global___CronJob.Status: ...
     def __init__(
         self,
         *,
         metadata: Global___Metadata | None = ...,
-        status: Global___Status | None = ...,
+        spec: Global___CronJob.Spec | None = ...,
+        status: Global___CronJob.Status | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_status", b"_status", "metadata", b"metadata", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_status", b"_status", "metadata", b"metadata", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
     _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__spec: _TypeAlias = _typing.Literal["spec"]  # noqa: Y015
+    _WhichOneofArgType__spec: _TypeAlias = _typing.Literal["_spec", b"_spec"]  # noqa: Y015
     _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
     _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spec) -> _WhichOneofReturnType__spec | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
+
+Global___CronJob: _TypeAlias = CronJob  # noqa: Y015
+
+@_typing.final
+class Pod(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Spec(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        RESTART_POLICY_FIELD_NUMBER: _builtins.int
+        restart_policy: _builtins.str
+        def __init__(
+            self,
+            *,
+            restart_policy: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_restart_policy", b"_restart_policy", "restart_policy", b"restart_policy"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_restart_policy", b"_restart_policy", "restart_policy", b"restart_policy"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__restart_policy: _TypeAlias = _typing.Literal["restart_policy"]  # noqa: Y015
+        _WhichOneofArgType__restart_policy: _TypeAlias = _typing.Literal["_restart_policy", b"_restart_policy"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__restart_policy) -> _WhichOneofReturnType__restart_policy | None: ...
+
+    @_typing.final
+    class Status(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PHASE_FIELD_NUMBER: _builtins.int
+        QOS_CLASS_FIELD_NUMBER: _builtins.int
+        phase: _builtins.str
+        qos_class: _builtins.str
+        def __init__(
+            self,
+            *,
+            phase: _builtins.str | None = ...,
+            qos_class: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_phase", b"_phase", "_qos_class", b"_qos_class", "phase", b"phase", "qos_class", b"qos_class"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_phase", b"_phase", "_qos_class", b"_qos_class", "phase", b"phase", "qos_class", b"qos_class"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__phase: _TypeAlias = _typing.Literal["phase"]  # noqa: Y015
+        _WhichOneofArgType__phase: _TypeAlias = _typing.Literal["_phase", b"_phase"]  # noqa: Y015
+        _WhichOneofReturnType__qos_class: _TypeAlias = _typing.Literal["qos_class"]  # noqa: Y015
+        _WhichOneofArgType__qos_class: _TypeAlias = _typing.Literal["_qos_class", b"_qos_class"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__phase) -> _WhichOneofReturnType__phase | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__qos_class) -> _WhichOneofReturnType__qos_class | None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def spec(self) -> Global___Pod.Spec: ...
+    @_builtins.property
+    def status(self) -> Global___Pod.Status: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        spec: Global___Pod.Spec | None = ...,
+        status: Global___Pod.Status | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__spec: _TypeAlias = _typing.Literal["spec"]  # noqa: Y015
+    _WhichOneofArgType__spec: _TypeAlias = _typing.Literal["_spec", b"_spec"]  # noqa: Y015
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spec) -> _WhichOneofReturnType__spec | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
 
 Global___Pod: _TypeAlias = Pod  # noqa: Y015
+
+@_typing.final
+class Selector(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Requirement(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        OPERATOR_FIELD_NUMBER: _builtins.int
+        VALUES_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        operator: _builtins.str
+        @_builtins.property
+        def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str | None = ...,
+            operator: _builtins.str | None = ...,
+            values: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_operator", b"_operator", "key", b"key", "operator", b"operator"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_operator", b"_operator", "key", b"key", "operator", b"operator", "values", b"values"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+        _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+        _WhichOneofReturnType__operator: _TypeAlias = _typing.Literal["operator"]  # noqa: Y015
+        _WhichOneofArgType__operator: _TypeAlias = _typing.Literal["_operator", b"_operator"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__operator) -> _WhichOneofReturnType__operator | None: ...
+
+    @_typing.final
+    class MatchLabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    MATCH_LABELS_FIELD_NUMBER: _builtins.int
+    MATCH_EXPRESSIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def match_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def match_expressions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Selector.Requirement]: ...
+    def __init__(
+        self,
+        *,
+        match_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        match_expressions: _abc.Iterable[Global___Selector.Requirement] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["match_expressions", b"match_expressions", "match_labels", b"match_labels"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Selector: _TypeAlias = Selector  # noqa: Y015
+
+@_typing.final
+class Workload(_message.Message):
+    """A Deployment, ReplicaSet or StatefulSet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Spec(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        REPLICAS_FIELD_NUMBER: _builtins.int
+        SELECTOR_FIELD_NUMBER: _builtins.int
+        replicas: _builtins.int
+        @_builtins.property
+        def selector(self) -> Global___Selector: ...
+        def __init__(
+            self,
+            *,
+            replicas: _builtins.int | None = ...,
+            selector: Global___Selector | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "_selector", b"_selector", "replicas", b"replicas", "selector", b"selector"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "_selector", b"_selector", "replicas", b"replicas", "selector", b"selector"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__replicas: _TypeAlias = _typing.Literal["replicas"]  # noqa: Y015
+        _WhichOneofArgType__replicas: _TypeAlias = _typing.Literal["_replicas", b"_replicas"]  # noqa: Y015
+        _WhichOneofReturnType__selector: _TypeAlias = _typing.Literal["selector"]  # noqa: Y015
+        _WhichOneofArgType__selector: _TypeAlias = _typing.Literal["_selector", b"_selector"]  # noqa: Y015
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__replicas) -> _WhichOneofReturnType__replicas | None: ...
+        @_typing.overload
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__selector) -> _WhichOneofReturnType__selector | None: ...
+
+    @_typing.final
+    class Status(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        def __init__(
+            self,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def spec(self) -> Global___Workload.Spec: ...
+    @_builtins.property
+    def status(self) -> Global___Workload.Status: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        spec: Global___Workload.Spec | None = ...,
+        status: Global___Workload.Status | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "_status", b"_status", "metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__spec: _TypeAlias = _typing.Literal["spec"]  # noqa: Y015
+    _WhichOneofArgType__spec: _TypeAlias = _typing.Literal["_spec", b"_spec"]  # noqa: Y015
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spec) -> _WhichOneofReturnType__spec | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
+
+Global___Workload: _TypeAlias = Workload  # noqa: Y015
+
+@_typing.final
+class DaemonSet(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Spec(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SELECTOR_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def selector(self) -> Global___Selector: ...
+        def __init__(
+            self,
+            *,
+            selector: Global___Selector | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_selector", b"_selector", "selector", b"selector"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_selector", b"_selector", "selector", b"selector"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__selector: _TypeAlias = _typing.Literal["selector"]  # noqa: Y015
+        _WhichOneofArgType__selector: _TypeAlias = _typing.Literal["_selector", b"_selector"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__selector) -> _WhichOneofReturnType__selector | None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def spec(self) -> Global___DaemonSet.Spec: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        spec: Global___DaemonSet.Spec | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__spec: _TypeAlias = _typing.Literal["spec"]  # noqa: Y015
+    _WhichOneofArgType__spec: _TypeAlias = _typing.Literal["_spec", b"_spec"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spec) -> _WhichOneofReturnType__spec | None: ...
+
+Global___DaemonSet: _TypeAlias = DaemonSet  # noqa: Y015
+
+@_typing.final
+class ReplicationController(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Spec(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class SelectorEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        SELECTOR_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def spec(self) -> Global___ReplicationController.Spec: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        spec: Global___ReplicationController.Spec | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_spec", b"_spec", "metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__spec: _TypeAlias = _typing.Literal["spec"]  # noqa: Y015
+    _WhichOneofArgType__spec: _TypeAlias = _typing.Literal["_spec", b"_spec"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spec) -> _WhichOneofReturnType__spec | None: ...
+
+Global___ReplicationController: _TypeAlias = ReplicationController  # noqa: Y015
+
+@_typing.final
+class Secret(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    type: _builtins.str
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def data(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        data: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        type: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_type", b"_type", "metadata", b"metadata", "type", b"type"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_type", b"_type", "data", b"data", "metadata", b"metadata", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__type: _TypeAlias = _typing.Literal["type"]  # noqa: Y015
+    _WhichOneofArgType__type: _TypeAlias = _typing.Literal["_type", b"_type"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__type) -> _WhichOneofReturnType__type | None: ...
+
+Global___Secret: _TypeAlias = Secret  # noqa: Y015

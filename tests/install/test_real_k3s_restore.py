@@ -100,9 +100,9 @@ class Namespace:
         return self.get(kind)["items"]
 
     def contents(self, *kinds):
-        """Return the objects without the fields that change by themselves."""
+        """Return the objects without the fields that change by themselves. Restored owners get new UIDs."""
         return {
-            (kind, one["metadata"]["name"]): one | {"metadata": one["metadata"]["uid"], "status": None}
+            (kind, one["metadata"]["name"]): one | {"metadata": one["metadata"]["creationTimestamp"], "status": None}
             for kind in kinds
             for one in self.items(kind)
         }
@@ -262,12 +262,7 @@ def test_a_deployment_keeps_its_dependents_although_the_collector_saw_its_deleti
     call(server, "DELETE", shop.path("deployments/web"))
     wait(lambda: not shop.items("pods"), "the pods are gone")
     report = run(server, code_blocks(PAGE, "One object")[0].text)
-    assert [label.split("/")[0] for label in report.listed("restored")] == [
-        "deployments",
-        "replicasets",
-        "pods",
-        "pods",
-    ]
+    assert [label.split("/")[0] for label in report.listed("restored")] == ["deployments", "replicasets"]
     wait_for_pods(shop, containers)
     wait_for_garbage_collector(shop)
     assert shop.contents(*SHOP_KINDS) == before

@@ -15,12 +15,13 @@ from typing import Final
 
 from dqlite_py import kubernetes
 from dqlite_py.cli.key_restore.observed import ObservedKeys
-from dqlite_py.cli.key_restore.steps import Action, Step
+from dqlite_py.cli.key_restore.steps import Action, NotWritten, Step
 from dqlite_py.kubernetes import ObjectKey, StoredObject, key_of, prefix_of
 from dqlite_py.pb import kubernetes_pb2 as pb
 
 Address = int | str  # a node port or a cluster IP
 _MAX_BITMAP_IPV6_ADDRESSES: Final = 1 << 16
+_PREFER_DUAL_STACK: Final = "PreferDualStack"
 
 
 def addresses_of(service: StoredObject) -> list[Address]:
@@ -29,6 +30,18 @@ def addresses_of(service: StoredObject) -> list[Address]:
     ports = [*(port.node_port for port in spec.ports), spec.health_check_node_port]
     addresses: list[Address] = [spec.cluster_ip, *spec.cluster_ips, *ports]
     return [one for one in dict.fromkeys(addresses) if one and one != "None"]
+
+
+def keep_cluster_ips(service: StoredObject, current: StoredObject) -> None:
+    """Give a replacement the addresses of the existing Service, because they are immutable. Raises NotWritten."""
+    existing = current.read(pb.Service).spec
+    with service.edit(pb.Service) as edited:
+        old, new = ([(ip == "None", ":" in ip) for ip in spec.cluster_ips] for spec in (edited.spec, existing))
+        if edited.spec.ip_family_policy == _PREFER_DUAL_STACK and set(old) & set(new):
+            edited.spec.ip_families[:] = existing.ip_families
+        elif old != new:
+            raise NotWritten(Action.REFUSE, "the existing Service has another type of address; delete it first")
+        edited.spec.cluster_ip, edited.spec.cluster_ips[:] = existing.cluster_ip, existing.cluster_ips
 
 
 def _family(address: Address) -> type[int | IPv4Address | IPv6Address]:
@@ -97,16 +110,18 @@ class AddressAllocator:
 
     def assign(self, step: Step, service: StoredObject) -> None:
         """Choose the addresses of a Service and store them in it, or refuse its step."""
+        self._drop_missing_family(step, service)
         chosen: dict[Address, Address] = {}
         for old in addresses_of(service):
             if self._holders.get(old) == step.key:
                 continue
             name = "node port" if isinstance(old, int) else "cluster IP"
-            pools = (pool.unvisited for pool in self._pools if pool.family is _family(old))
+            pools = [pool.unvisited for pool in self._deciding_pools(old)]
             substitutes = (one for one in chain.from_iterable(pools) if one not in self._wanted)
             new = next(filter(self._is_free, chain([old], substitutes)), None)
             if new is None:
-                step.cancel(Action.REFUSE, f"{name} {old} is not available, and no other is free")
+                reason = "no other is free" if pools else "the cluster has no range of that type"
+                step.cancel(Action.REFUSE, f"{name} {old} is not available, and {reason}")
                 return
             chosen[old], self._holders[new] = new, step.key
             step.notes.append(f"reserves {name} {new}" + ("" if new == old else f", because {old} is not available"))
@@ -132,8 +147,22 @@ class AddressAllocator:
                         pool.content.api_version, str(address), key, str(uuid.uuid4()), time.time()
                     )
 
+    def _drop_missing_family(self, step: Step, service: StoredObject) -> None:
+        with service.edit(pb.Service) as edited:
+            spec = edited.spec
+            usable = [one for one in spec.cluster_ips if self._deciding_pools(one)]
+            if spec.ip_family_policy == _PREFER_DUAL_STACK and 0 < len(usable) < len(spec.cluster_ips):
+                family = "IPv6" if ":" in usable[0] else "IPv4"
+                spec.cluster_ip, spec.cluster_ips[:], spec.ip_families[:] = usable[0], usable, [family]
+                step.notes.append(f"the cluster has only {family}")
+
+    def _deciding_pools(self, address: Address) -> list[_Pool]:
+        """Return the pools of an address's family. An upgrade to ServiceCIDRs leaves the bitmaps of IPs behind."""
+        cidrs = [] if isinstance(address, int) else [pool for pool in self._pools if not pool.is_bitmap]
+        return [pool for pool in cidrs or self._pools if pool.family is _family(address)]
+
     def _is_free(self, address: Address) -> bool:
-        reserved = [self._is_reserved(pool, address) for pool in self._pools if address in pool]
+        reserved = [self._is_reserved(pool, address) for pool in self._deciding_pools(address) if address in pool]
         return bool(reserved) and not any(reserved) and address not in self._holders
 
     def _is_reserved(self, pool: _Pool, address: Address) -> bool:

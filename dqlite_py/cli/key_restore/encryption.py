@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 from base64 import b64decode
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache, cached_property
 from typing import Final
 
@@ -23,6 +23,7 @@ from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.kubernetes import StoredObject, encryption_header, parse_object, prefix_of
 from dqlite_py.pb.kv_pb2 import KeyValue
 
+OPAQUE_KINDS: Final = ("secrets", "configmaps")  # these can be restored without being decrypted
 _AES_CBC: Final = b"k8s:enc:aescbc:v1:"
 _BLOCK_BYTES: Final = 16
 
@@ -59,6 +60,10 @@ class Keyring:
         except ValueError:
             return None
 
+    def objects(self, prefix: bytes, substring: bytes = b"") -> Iterator[StoredObject]:
+        """Yield the objects of ``Keyspace.scan`` that can be parsed."""
+        return filter(None, (self.parse(one.value) for one in self.keyspace.scan(prefix, substring)))
+
     def encrypt(self, header: bytes, plaintext: bytes) -> bytes:
         """Encrypt an object with the AES-CBC key that ``header`` names. An empty header means no encryption."""
         if not header:
@@ -79,6 +84,11 @@ def _read_keys(bootstrap: bytes, token: str) -> dict[bytes, bytes]:
         for name, settings in provider.items()
         for one in settings.get("keys", ())
     }
+
+
+def _unsupported_provider(value: bytes) -> str:
+    header = encryption_header(value)
+    return header.split(b":")[2].decode() if header and not header.startswith(_AES_CBC) else ""
 
 
 class Reencrypter:
@@ -102,11 +112,35 @@ class Reencrypter:
         if content and (not header or self._cluster.parse(newest.value)):
             return self._cluster.encrypt(header, content.value)
         is_damaged = content is None and header.startswith(_AES_CBC) and header in self._source.keys
-        if header != old_header or is_damaged:
+        is_edited = content != self._source.parse(old_value)
+        if header != old_header or is_damaged or is_edited:
             return None
         key = self._source.keys.get(header)
         is_same_key = key is not None and key == self._cluster.keys.get(header)
         return old_value if is_same_key or self._is_key_unchanged(kind, header) else None
+
+    def advice(self, kind: str, old_value: bytes) -> str:
+        """Return the remedy for a value that cannot be decrypted or converted."""
+        newest = self.newest(kind)
+        if provider := _unsupported_provider(old_value):
+            return (
+                f"This command cannot decrypt {provider}. Restore a whole backup into a separate cluster that has "
+                "the old key, and copy the object with kubectl"
+            )
+        if newest is None:
+            return f"The cluster has no {kind} that show its current encryption. Create one, and repeat the restore"
+        if provider := _unsupported_provider(newest.value):
+            return (
+                f"The cluster now uses {provider}, and this command can encrypt only with aescbc. On k3s, set "
+                "secrets-encryption-provider to aescbc, restart the servers, run `k3s secrets-encrypt rotate-keys`, "
+                "and repeat the restore"
+            )
+        if self._source.keys and self._source.parse(old_value) is None:
+            return "It is damaged, or its key is missing from k3s's bootstrap data in the source. Try another backup"
+        return (
+            "If k3s encrypted it, run the command as root on a k3s server, and pass any earlier token with "
+            "--k3s-token-file"
+        )
 
     def _find_newest(self, kind: str) -> KeyValue | None:
         """Return the object of a kind that was written last, which shows the current storage format."""

@@ -14,11 +14,13 @@ from dqlite_py.cli.key_restore.objects import ObjectPlanner
 from dqlite_py.cli.key_restore.observed import ObservedKeys
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
 from dqlite_py.cli.key_restore.steps import EXISTS_NOTE, LEASE_NOTE, UNCHANGED_NOTE, Action, Step, split_into_commits
+from dqlite_py.cli.key_restore.verification import vanished
 from dqlite_py.pb.kv_pb2 import KeyValue
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest, RestoreKeysResponse
 from dqlite_py.system.escaping import printable
 
 WAVE_DELAY_S: Final = 1.0  # for the garbage collector's watches to deliver the previous wave
+VERIFICATION_DELAY_S: Final = 3.0  # for the controllers to act on the restored objects
 _MAX_PLANS_WITHOUT_PROGRESS: Final = 10
 
 
@@ -51,7 +53,10 @@ class Restorer:
     repetition: str  # for advice, such as "the command with --revision 5"
 
     def run(self) -> Iterator[list[Step]]:
-        """Yield the steps of each commit once it is durable. Raises RestoreRefused, and the errors of ``send``."""
+        """Yield the steps of each commit once it is durable, and a second step for each object that vanishes.
+
+        Raises RestoreRefused, and the errors of ``send``.
+        """
         max_bytes = self.cluster.status().max_request_bytes
         source = self.source
         keyspaces = (self.cluster, source.keyspace)
@@ -82,18 +87,20 @@ class Restorer:
 
     def _restore_objects(self, objects: Sequence[KeyValue], source: Keyring, max_bytes: int) -> Iterator[list[Step]]:
         """Commit objects, and plan the remaining ones again whenever the cluster has changed under a plan."""
-        finished: set[bytes] = set()
+        finished: dict[bytes, Step] = {}
+        written: list[tuple[Step, int]] = []
         futile_plans, conflict = 0, b""
         while futile_plans < _MAX_PLANS_WITHOUT_PROGRESS:
             observed = ObservedKeys(Keyring(self.cluster, self.tokens))
             planner = ObjectPlanner(source, observed, max_bytes, self.repetition, replace=self.options.replace)
-            waves = planner.plan(objects, finished)
+            waves = planner.plan(objects, self.selection.names, finished)
             futile_plans, conflict = futile_plans + 1, b""
             for steps in self._paced_commits(waves, max_bytes):
                 revisions, conflict = self._commit(steps, observed.revision)
                 # After a lost response, the retry conflicts with the keys of the first attempt.
                 done = [step for step in steps if not conflict or revisions.get(step.key)]
-                finished.update(step.key for step in done)
+                finished.update((step.key, step) for step in done)
+                written += [(step, revisions[step.key]) for step in done if revisions and step.is_expected_to_stay]
                 yield done
                 if conflict:
                     self._let_controllers_catch_up()
@@ -101,8 +108,15 @@ class Restorer:
                 observed.record_writes(revisions)
                 futile_plans = 0
             if not conflict:
+                yield from self._verify(written)
                 return
         raise RestoreRefused(reason=f"{_label(conflict)} keeps changing. Stop the client that writes it")
+
+    def _verify(self, written: Sequence[tuple[Step, int]]) -> Iterator[list[Step]]:
+        if written:
+            time.sleep(VERIFICATION_DELAY_S)
+            if steps := list(vanished(written, ObservedKeys(Keyring(self.cluster, self.tokens)), self.repetition)):
+                yield steps
 
     def _paced_commits(self, waves: Iterable[list[Step]], max_bytes: int) -> Iterator[list[Step]]:
         for number, wave in enumerate(waves):

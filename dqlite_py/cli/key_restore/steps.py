@@ -28,6 +28,14 @@ class Action(Enum):
     VANISH = "vanished", "vanish"  # the key was written, and Kubernetes deleted it again
 
 
+class NotWritten(Exception):
+    """Ends the planning of one object. The arguments are those of ``Step.cancel``."""
+
+
+class LeftToController(Exception):
+    """Ends the planning of an object that a controller manages. The argument is the note."""
+
+
 @dataclass(slots=True)
 class Step:
     """The decision about one key, and the writes that must be committed together for it."""
@@ -39,6 +47,8 @@ class Step:
     writes: dict[bytes, bytes] = field(default_factory=dict, repr=False)
     conditions: set[bytes] = field(default_factory=set)  # the keys on whose current value the decision rests
     family: bytes = b""  # the key of the topmost owner; a family is not split between commits if it fits in one
+    is_left_to_controller: bool = False
+    is_expected_to_stay: bool = False  # the object is written, and no controller deletes it in normal operation
 
     def cancel(self, action: Action, note: str) -> None:
         """Leave the key as it is."""

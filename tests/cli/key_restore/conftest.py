@@ -15,6 +15,7 @@ from tests.cli.key_restore.memory_cluster import MemoryCluster
 def _isolated(tmp_path, monkeypatch):
     monkeypatch.setenv("K3S_DATA_DIR", str(tmp_path / "k3s"))
     monkeypatch.setenv("K3S_CONFIG_FILE", str(tmp_path / "k3s.yaml"))
+    monkeypatch.setattr(restorer, "VERIFICATION_DELAY_S", 0)
 
 
 @pytest.fixture

@@ -5,17 +5,22 @@ from __future__ import annotations
 import json
 import os
 import random
+import time
 from base64 import b64encode
+from types import SimpleNamespace
 
 import pytest
 
 from dqlite_py import kubernetes
 from dqlite_py.cli.installer.k3s import bootstrap_key
 from dqlite_py.cli.installer.k3s_bootstrap import encrypt_bootstrap
+from dqlite_py.cli.key_restore import restorer
 from dqlite_py.cli.key_restore.addresses import addresses_of
 from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace
 from dqlite_py.kubernetes import NODE_PORTS_KEY, encode_object, key_of, parse_object, plural
+from dqlite_py.kubernetes.json_fields import write_fields
+from dqlite_py.kubernetes.stored import ACCOUNT_CREDENTIAL, ACCOUNT_NAME, ACCOUNT_UID
 from dqlite_py.pb import kubernetes_pb2 as pb
 from tests.cli.key_restore.memory_cluster import LEASE
 
@@ -24,17 +29,19 @@ TILL = b"/registry/example.test/tills/shop/one"
 TILLS = key_of(kubernetes.DEFINITIONS, "tills.example.test").encode()
 TERMINATING = {"deletion_timestamp": {"seconds": 1}}
 TYPES = {"Service": pb.Service, "ServiceCIDR": pb.ServiceCidr, "StatefulSet": pb.StatefulSet}
-TYPES |= {"PersistentVolume": pb.Volume, "PersistentVolumeClaim": pb.Claim}
+TYPES |= {"PersistentVolume": pb.Volume, "PersistentVolumeClaim": pb.Claim, "Secret": pb.Secret}
+TYPES |= {"Deployment": pb.Workload, "ReplicaSet": pb.Workload, "Pod": pb.Pod, "Job": pb.Job, "CronJob": pb.CronJob}
 
 
-def add(cluster, kind, path, *, owner=b"", spec=None, version="v1", header=b"", **metadata):
+def add(cluster, kind, path, *, owner=b"", spec=None, fields=None, version="v1", header=b"", **metadata):
     """Store a built-in object at ``[NAMESPACE/]NAME``, and return its key."""
     namespace, _, name = path.rpartition("/")
     body = TYPES.get(kind, pb.Object)(metadata={"uid": f"{kind}/{path}", **metadata}, **{"spec": spec} if spec else {})
+    body.MergeFrom(type(body)(**fields or {}))
     if owner:
         found, owner_name = read(cluster, owner), kubernetes.parse_key(owner).name
         body.metadata.owner_references.add(
-            api_version=found.api_version, kind=found.kind, name=owner_name, uid=found.metadata.uid
+            api_version=found.api_version, kind=found.kind, name=owner_name, uid=found.metadata.uid, controller=True
         )
     key = key_of(plural(kind), name, namespace).encode()
     cluster.put(key, keyring(cluster).encrypt(header, encode_object(version, kind, body)))
@@ -47,6 +54,39 @@ def keyring(cluster):
 
 def read(cluster, key):
     return keyring(cluster).parse(cluster.state()[key])
+
+
+def declarations(state, *without):
+    return {key: parse_object(value).declaration() for key, value in state.items() if key not in without}
+
+
+def owner_of(cluster, key):
+    """Return the key of the object whose UID the owner reference of ``key`` has."""
+    (uid,) = read(cluster, key).owner_uids
+    return next(one for one in cluster.state() if read(cluster, one).metadata.uid == uid)
+
+
+def mark(cluster):
+    """Return the arguments that restore the present state of the namespace."""
+    return "-n", "shop", f"--revision={cluster.writer.revision}"
+
+
+@pytest.fixture(params=["protobuf", "json"])
+def _either_format(request, cluster, monkeypatch):
+    def put_json(key, value, put=cluster.put):
+        content = parse_object(value)
+        if not content.is_json:
+            body = content.read((TYPES | {"RangeAllocation": pb.RangeAllocation}).get(content.kind, pb.Object))
+            document = {"apiVersion": content.api_version, "kind": content.kind, "metadata": {}}
+            write_fields(document, type(body)(), body)
+            value = json.dumps(document).encode()
+        return put(key, value)
+
+    if request.param == "json":
+        monkeypatch.setattr(cluster, "put", put_json)
+
+
+in_either_format = pytest.mark.usefixtures("_either_format")
 
 
 def define_tills(cluster, version="v1", scope="Namespaced", schema=None, **metadata):
@@ -80,7 +120,7 @@ def _namespaces(cluster):
         add(cluster, "Namespace", name)
 
 
-def test_a_namespace_returns_unchanged_and_owners_return_first(cluster):
+def test_a_namespace_returns_as_declared_and_owners_return_first(cluster):
     deployment, replicas, pod = add_web(cluster)
     add_till(cluster)
     owned, account = add(cluster, "ConfigMap", "shop/a", owner=TILL), add(cluster, "ServiceAccount", "shop/default")
@@ -92,8 +132,8 @@ def test_a_namespace_returns_unchanged_and_owners_return_first(cluster):
     report = cluster.restore("-n", "shop")
     assert report.code == 0
     assert "volumes" in report.output
-    assert cluster.state() == {key: before[key] for key in before.keys() - {outside, dying, event}}
-    assert cluster.commits == [[SHOP, account, deployment, replicas, TILL, owned], [pod]]
+    assert declarations(cluster.state()) == declarations(before, outside, dying, event, pod)
+    assert cluster.commits == [[SHOP, account, deployment, replicas, TILL, owned]]
 
 
 @pytest.mark.parametrize("commits", range(1, 4))
@@ -102,14 +142,15 @@ def test_an_interrupted_restore_is_finished_by_repeating_it(cluster, commits):
         if len(cluster.commits) == commits:
             raise KeyboardInterrupt
 
-    add_web(cluster)
-    for number in range(9):
+    deployment, replicas, pod = add_web(cluster)
+    for number in range(12):
         add(cluster, "ConfigMap", f"shop/{number}")
     before, cluster.max_request_bytes, cluster.before_commit = delete_shop(cluster), 1024, interrupt
     assert cluster.restore("-n", "shop").code == 1
     cluster.before_commit = cluster.commit  # each response is lost once
     assert cluster.restore("-n", "shop").code == 0
-    assert cluster.state() == before
+    assert declarations(cluster.state(), replicas) == declarations(before, replicas, pod)
+    assert owner_of(cluster, replicas) == deployment
 
 
 def test_a_terminating_namespace_is_refused_even_if_its_deletion_begins_after_the_plan(cluster):
@@ -131,7 +172,7 @@ def test_objects_deleted_from_a_restored_namespace_return_in_their_newest_state(
     add(cluster, "Deployment", "shop/web", generation=1, name="a change of its status")
     cluster.delete(deployment, replicas, add(cluster, "Pod", "shop/web-1-b", owner=replicas))
     cluster.restore("-n", "shop")
-    assert cluster.state() == before
+    assert declarations(cluster.state()) == declarations(before)
 
 
 @pytest.mark.parametrize("name", ["deploy/web", "Deployment.apps/web", "rs/web-1", "pods/web-1-a"])
@@ -140,19 +181,7 @@ def test_an_object_returns_with_its_dependents_and_what_it_depends_on(cluster, n
     add(cluster, "ConfigMap", "shop/web")
     delete_shop(cluster)
     assert cluster.restore("-n", "shop", "--object", name).code == 0
-    assert [key for commit in cluster.commits for key in commit] == [SHOP, *web]
-
-
-def test_a_running_pod_returns_with_its_replica_set_which_adopts_it(cluster):
-    deployment, replicas, key = add_web(cluster)
-    pod = read(cluster, key)
-    with pod.edit(pb.Pod) as fields:
-        fields.status.phase, fields.metadata.owner_references[0].api_version = "Running", "apps/v1"
-    cluster.put(key, pod.value)
-    cluster.delete(deployment, replicas, key)
-    cluster.restore("-n", "shop", "--object=pod/web-1-a")
-    assert cluster.commits == [[deployment, replicas, key]]
-    assert not read(cluster, key).metadata.owner_references
+    assert [key for commit in cluster.commits for key in commit] == [SHOP, *web[:2]]
 
 
 def test_a_recreated_owner_adopts_its_dependents_and_keeps_its_uid_when_replaced(cluster):
@@ -171,7 +200,8 @@ def test_objects_that_own_each_other_return_together(cluster):
     add(cluster, "ConfigMap", "shop/a", owner=second)
     before = delete_shop(cluster)
     cluster.restore("-n", "shop")
-    assert (cluster.state(), len(cluster.commits)) == (before, 1)
+    assert (declarations(cluster.state()), len(cluster.commits)) == (declarations(before), 1)
+    assert owner_of(cluster, owner_of(cluster, second)) == second
 
 
 @pytest.mark.parametrize("words", ["-n shop", "--object crd/tills.example.test", "--prefix /registry/example.test/"])
@@ -252,6 +282,166 @@ def test_a_prefix_restores_no_unreadable_object_and_no_internal_state(cluster):
     assert (report.listed("refused"), cluster.commits) == (["cronjobs/shop/old", "pods/shop/junk"], [])
 
 
+# --- controllers ----------------------------------------------------------------------------------
+WEB = {"app": "web", "pod-template-hash": "1"}
+COMPLETE = {"status": {"conditions": [{"type": "Complete", "status": "True", "last_transition_time": {"seconds": 1}}]}}
+
+
+def add_replicas(cluster, owner=b""):
+    spec = {"replicas": 2, "selector": {"match_labels": WEB}}
+    return add(cluster, "ReplicaSet", "shop/web-1", owner=owner, spec=spec, labels=WEB)
+
+
+@in_either_format
+@pytest.mark.parametrize("words", [[], ["--replace"], ["--object=pod/web-1-a"]])
+def test_the_objects_of_a_surviving_controller_are_left_to_it(cluster, words):
+    deployment, _, pod = add_web(cluster)
+    service = add(cluster, "Service", "shop/web", spec={"selector": WEB})
+    gone = [pod, add(cluster, "ReplicaSet", "shop/web-0", owner=deployment), add(cluster, "Endpoints", "shop/web")]
+    gone.append(add(cluster, "EndpointSlice", "shop/web-x", owner=service))
+    past = mark(cluster)
+    cluster.delete(*gone)
+    add_replicas(cluster, deployment)
+    assert (cluster.restore(*past, *words).code, cluster.commits) == (0, [])
+
+
+def test_a_surviving_operator_gets_back_its_data_but_only_those_workloads_that_are_named(cluster):
+    add_till(cluster)
+    workload = add(cluster, "StatefulSet", "shop/db", owner=TILL)
+    secret = add(cluster, "Secret", "shop/password", owner=TILL)
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data-db-0", owner=workload)
+    past = mark(cluster)
+    cluster.delete(workload, secret, claim)
+    assert "--object" in cluster.restore(*past).note("statefulsets/shop/db")
+    assert (owner_of(cluster, secret), read(cluster, claim).owner_uids) == (TILL, set())
+    assert cluster.restore(*past, "--object=sts/db").listed("restored") == ["statefulsets/shop/db"]
+
+
+@in_either_format
+@pytest.mark.parametrize(("survivor", "count"), [("none", 2), ("deployment", 0), ("newer pods", 0), ("own pods", 3)])
+def test_rollout_history_returns_without_displacing_pods(cluster, survivor, count):
+    replicas = add_replicas(cluster, deployment := add(cluster, "Deployment", "shop/web"))
+    past = mark(cluster)
+    cluster.delete(deployment, replicas)
+    if survivor == "deployment":
+        add(cluster, "Deployment", "shop/web", uid="recreated")
+    for name in "abc" if "pods" in survivor else "":
+        add(cluster, "Pod", f"shop/{name}", labels=WEB if survivor == "own pods" else WEB | {"pod-template-hash": "2"})
+    cluster.restore(*past)
+    assert read(cluster, replicas).read(pb.Workload).spec.replicas == count
+
+
+@pytest.mark.parametrize("survives", [False, True])
+def test_a_former_orphan_does_not_return_to_a_controller_that_would_adopt_it(cluster, survives):
+    replicas, orphan = add_replicas(cluster), add(cluster, "Pod", "shop/orphan", labels=WEB)
+    bare = add(cluster, "Pod", "shop/bare", labels={"app": "web"})
+    past = mark(cluster)
+    cluster.delete(orphan, bare, *[] if survives else [replicas])
+    assert cluster.restore(*past).listed("skipped") == ["pods/shop/orphan"]
+    assert bare in cluster.state()
+
+
+@in_either_format
+@pytest.mark.parametrize("has_surviving_dependent", [False, True])
+def test_an_owner_gets_a_new_uid_unless_that_would_cost_a_surviving_dependent(cluster, has_surviving_dependent):
+    add_till(cluster)
+    secret, other = (add(cluster, "Secret", f"shop/{name}", owner=TILL) for name in "ab")
+    past = mark(cluster)
+    cluster.delete(TILL, secret, *[] if has_surviving_dependent else [other])
+    cluster.restore(*past)
+    assert (read(cluster, TILL).metadata.uid == "till") == has_surviving_dependent
+    assert owner_of(cluster, secret) == owner_of(cluster, other) == TILL
+    assert read(cluster, secret).metadata.uid == "Secret/shop/a"
+
+
+def test_declared_objects_that_do_not_stay_are_reported(cluster, monkeypatch):
+    def act_as_controllers(_delay_s):
+        cluster.delete(replicas, *keys[:2])
+        add(cluster, "ConfigMap", "shop/b")
+        add(cluster, "ConfigMap", "shop/c", **TERMINATING)
+        add(cluster, "ConfigMap", "shop/d", labels=WEB)
+
+    deployment, replicas, _ = add_web(cluster)
+    keys = [add(cluster, "ConfigMap", f"shop/{name}", owner=deployment) for name in "abcd"]
+    delete_shop(cluster)
+    monkeypatch.setattr(restorer, "time", SimpleNamespace(sleep=act_as_controllers))
+    assert not cluster.restore("-n", "shop", "--dry-run").listed("vanish")
+    report = cluster.restore("-n", "shop")
+    assert report.listed("vanished") == [f"configmaps/shop/{name}" for name in "abc"]
+    assert "kube-controller-manager" in report.note("configmaps/shop/a")
+
+
+# --- work in progress -----------------------------------------------------------------------------
+@in_either_format
+def test_an_unfinished_job_returns_suspended_unless_its_pods_still_run(cluster):
+    jobs = [add(cluster, "Job", "shop/open"), add(cluster, "Job", "shop/done", fields=COMPLETE)]
+    jobs.append(add(cluster, "Job", "shop/running", spec={"selector": {"match_labels": WEB}}))
+    expired = add(cluster, "Job", "shop/expired", spec={"ttl_seconds_after_finished": 0}, fields=COMPLETE)
+    past = mark(cluster)
+    cluster.delete(*jobs, expired)
+    add(cluster, "Pod", "shop/orphan", labels=WEB)
+    assert "kubectl -n shop patch job open" in cluster.restore(*past).note("jobs/shop/open")
+    assert [read(cluster, key).read(pb.Job).spec.suspend for key in jobs] == [True, False, False]
+    assert expired not in cluster.state()
+    add(cluster, "Job", "shop/open", fields=COMPLETE)
+    assert not cluster.restore(*past, "--replace").listed("replaced")
+
+
+@in_either_format
+def test_a_cron_job_does_not_repeat_a_run(cluster):
+    key = add(cluster, "CronJob", "shop/bill", fields={"status": {"last_schedule_time": {"seconds": 60}}})
+    jobs = [
+        add(cluster, "Job", "shop/bill-0", owner=key, fields=COMPLETE),
+        add(cluster, "Job", "shop/bill-1", owner=key),
+    ]
+    past, began_s = mark(cluster), int(time.time())
+    cluster.delete(key, *jobs)
+    assert cluster.restore(*past).listed("restored") == ["cronjobs/shop/bill", "jobs/shop/bill-0"]
+    restored = read(cluster, key).read(pb.CronJob)
+    assert restored.metadata.creation_timestamp.seconds >= began_s
+    assert not restored.status.ListFields()
+    status = pb.CronJob.Status(last_schedule_time={"seconds": 120}, active=[{"name": "bill-2"}])
+    add(cluster, "CronJob", "shop/bill", fields={"status": status}, labels=WEB)
+    assert cluster.restore(*past, "--replace").listed("replaced") == ["cronjobs/shop/bill"]
+    assert read(cluster, key).read(pb.CronJob).status == status
+
+
+@in_either_format
+def test_work_that_cannot_be_suspended_is_announced(cluster):
+    pod = add(cluster, "Pod", "shop/once", spec={"restart_policy": "Never"}, fields={"status": {"phase": "Running"}})
+    add_till(cluster)
+    for key in (TILLS, TILL):
+        chart = key.replace(b"tills", b"helmcharts").replace(b"example.test", b"helm.cattle.io")
+        cluster.put(
+            chart, cluster.state()[key].replace(b"Till", b"HelmChart").replace(b"example.test", b"helm.cattle.io")
+        )
+    job = add(cluster, "Job", "shop/helm-install-one", owner=chart, fields=COMPLETE)
+    delete_shop(cluster)
+    report = cluster.restore("-n", "shop")
+    assert all("again" in report.note(label) for label in ("pods/shop/once", "helmcharts.helm.cattle.io/shop/one"))
+    assert read(cluster, pod).read(pb.Pod).status.phase == "Pending"
+    assert job not in cluster.state()
+
+
+def add_release(cluster, status):
+    return add(cluster, "Secret", "shop/sh.helm.release.v1.web.v2", labels={"owner": "helm", "status": status})
+
+
+@pytest.mark.parametrize("status", ["uninstalling", "uninstalled", "superseded"])
+def test_helms_mark_of_an_uninstallation_is_undone_without_replace(cluster, status):
+    record, past = add_release(cluster, "deployed"), mark(cluster)
+    add_release(cluster, status)
+    cluster.restore(*past)
+    assert read(cluster, record).release_status == (status if status == "superseded" else "deployed")
+
+
+@pytest.mark.parametrize("status", ["uninstalling", "pending-upgrade"])
+def test_a_release_that_returns_in_the_middle_of_an_operation_comes_with_a_remedy(cluster, status):
+    record, past = add_release(cluster, status), mark(cluster)
+    cluster.delete(record)
+    assert "helm rollback web 2 -n shop" in cluster.restore(*past).output
+
+
 # --- Services -------------------------------------------------------------------------------------
 def add_service(cluster, path, ip, port):
     return add(cluster, "Service", path, spec={"cluster_ip": ip, "cluster_ips": [ip], "ports": [{"node_port": port}]})
@@ -263,6 +453,7 @@ def set_bitmap(cluster, key, text, bitmap=b""):
 
 @pytest.mark.parametrize(("network", "length"), [("10.43.0.", 29), ("fd00::", 125)])
 @pytest.mark.parametrize("uses_bitmap", [False, True])
+@in_either_format
 def test_services_reserve_their_addresses_or_get_free_ones(cluster, network, length, uses_bitmap):
     def take_addresses(_request):
         cluster.before_commit = lambda _: None
@@ -289,6 +480,7 @@ def test_services_reserve_their_addresses_or_get_free_ones(cluster, network, len
         assert read(cluster, key_of("ipaddresses", f"{network}6").encode()).read(pb.IpAddress).spec.parent.name == "b"
 
 
+@in_either_format
 def test_a_replaced_service_keeps_its_current_cluster_ip(cluster):
     set_bitmap(cluster, NODE_PORTS_KEY, "30000-30001", b"\2")
     cluster.delete(add_service(cluster, "shop/a", "10.43.0.1", 30000), add_service(cluster, "shop/b", "None", 0))
@@ -312,6 +504,28 @@ def test_a_service_is_refused_if_no_port_is_free(cluster):
     assert cluster.restore("-n", "shop").listed("refused") == ["services/shop/a"]
 
 
+def test_the_bitmap_that_an_upgrade_left_behind_does_not_block_an_address(cluster):
+    add(cluster, "ServiceCIDR", "kubernetes", spec={"cidrs": ["10.43.0.0/16"]})
+    set_bitmap(cluster, kubernetes.SERVICE_IPS_KEYS[0], "10.43.0.0/16", b"\xff")
+    cluster.delete(service := add_service(cluster, "shop/a", "10.43.0.2", 0))
+    cluster.restore("-n", "shop")
+    assert cluster.commits == [[service, b"/registry/ipaddresses/10.43.0.2"]]
+
+
+@in_either_format
+def test_a_single_stack_cluster_accepts_a_service_that_only_prefers_two_families(cluster):
+    add(cluster, "ServiceCIDR", "kubernetes", spec={"cidrs": ["10.43.0.0/16"]})
+    spec = {"cluster_ip": "fd00::2", "cluster_ips": ["fd00::2", "10.43.0.2"], "ip_families": ["IPv6", "IPv4"]}
+    prefers = add(cluster, "Service", "shop/a", spec=spec | {"ip_family_policy": "PreferDualStack"})
+    requires = add(cluster, "Service", "shop/b", spec=spec | {"ip_family_policy": "RequireDualStack"})
+    past = mark(cluster)
+    cluster.delete(prefers, requires)
+    for words in ([], ["--replace"]):
+        assert cluster.restore(*past, *words).listed("refused") == ["services/shop/b"]
+        service = read(cluster, prefers)
+        assert (addresses_of(service), service.read(pb.Service).spec.ip_families) == (["10.43.0.2"], ["IPv4"])
+
+
 # --- volumes --------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("policy", "holder", "bound_to"),
@@ -324,6 +538,7 @@ def test_a_service_is_refused_if_no_port_is_free(cluster):
         ("Delete", "claim", None),
     ],
 )
+@in_either_format
 def test_a_claim_keeps_only_a_volume_that_is_still_its_own(cluster, policy, holder, bound_to):
     volume = add(cluster, "PersistentVolume", "disk", spec={"reclaim_policy": policy, "claim": {"uid": "claim"}})
     claim = add(cluster, "PersistentVolumeClaim", "shop/data", uid="claim", spec={"volume_name": "disk"})
@@ -367,6 +582,27 @@ def test_the_advice_for_a_recreated_claim_binds_its_retained_volume_again(cluste
     assert read(cluster, claim).read(pb.Claim).spec.volume_name == "orders"
 
 
+@pytest.mark.parametrize("policy", ["Delete", "Retain"])
+def test_a_recreated_claim_names_a_deleted_volume_only_if_its_storage_was_retained(cluster, policy):
+    claim, past = add_claim(cluster, "orders", policy), mark(cluster)
+    cluster.delete(claim, b"/registry/persistentvolumes/orders")
+    add_claim(cluster, "empty", policy)
+    assert ("orders" in cluster.restore(*past).note("persistentvolumeclaims/shop/data")) == (policy == "Retain")
+
+
+@in_either_format
+@pytest.mark.parametrize("is_gone", [False, True])
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_a_deleted_volume_is_rescued_while_its_claim_exists(cluster, is_gone, is_in_use):
+    claim, key, past = add_claim(cluster, "disk", "Delete"), b"/registry/persistentvolumes/disk", mark(cluster)
+    before = read(cluster, key).read(pb.Volume)
+    add(cluster, "PersistentVolume", "disk", spec=before.spec, deletion_grace_period_seconds=0, **TERMINATING)
+    cluster.delete(*[key] * is_gone, *[claim] * (not is_in_use))
+    cluster.restore(past[-1], "--object=pv/disk")
+    assert cluster.commits == [[key]] * is_in_use
+    assert not is_in_use or read(cluster, key).read(pb.Volume) == before
+
+
 def test_a_claim_gets_a_new_uid_if_its_next_volume_would_have_the_name_of_another_claims_volume(cluster):
     claim = add(cluster, "PersistentVolumeClaim", "shop/data", uid="1234", spec={"volume_name": "pvc-1234"})
     owned = add(cluster, "ConfigMap", "shop/a", owner=claim)
@@ -376,6 +612,7 @@ def test_a_claim_gets_a_new_uid_if_its_next_volume_would_have_the_name_of_anothe
     assert read(cluster, owned).metadata.owner_references[0].uid == read(cluster, claim).metadata.uid != "1234"
 
 
+@in_either_format
 def test_a_stateful_set_returns_with_its_claims_instead_of_creating_empty_ones(cluster):
     spec = {"volume_claim_templates": [{"metadata": {"name": "data"}}]}
     workload = add(cluster, "StatefulSet", "shop/db", spec=spec)
@@ -420,12 +657,13 @@ def token_option(cluster, token):
 
 
 def test_a_secret_under_the_current_key_needs_no_token_and_returns_after_any_owner(cluster):
-    secret = add(
-        cluster, "Secret", "shop/password", owner=add_web(cluster)[-1], header=set_encryption_key(cluster, "k")
-    )
+    owner = b""
+    for name in "abc":
+        owner = add(cluster, "ConfigMap", f"shop/{name}", owner=owner)
+    secret = add(cluster, "Secret", "shop/password", owner=owner, header=set_encryption_key(cluster, "k"))
     before = delete_shop(cluster)
     assert cluster.restore("-n", "shop").code == 0
-    assert (cluster.state(), cluster.commits[-1][-1]) == (before, secret)
+    assert (cluster.state(), cluster.commits[1:]) == (before, [[owner, secret]])
 
 
 @pytest.mark.parametrize(
@@ -454,6 +692,31 @@ def test_a_recreated_secret_is_not_replaced_by_one_with_its_former_uid_and_owner
         report = cluster.restore("-n", "shop", "--object=secret/password", "--replace", *words)
         metadata = read(cluster, secret).metadata
         assert (metadata.uid, metadata.owner_references[0].uid, report.code) == ("new", "new-owner", code)
+
+
+@in_either_format
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_a_token_returns_with_its_account_or_is_issued_again_for_a_recreated_one(cluster, is_recreated):
+    account = add(cluster, "ServiceAccount", "shop/robot", uid="old")
+    fields = {"type": ACCOUNT_CREDENTIAL, "data": {"token": b"jwt", "ca.crt": b"\xff"}}
+    secret = add(
+        cluster, "Secret", "shop/key", fields=fields, annotations={ACCOUNT_NAME: b"robot", ACCOUNT_UID: b"old"}
+    )
+    past = mark(cluster)
+    cluster.delete(account, secret)
+    if is_recreated:
+        add(cluster, "ServiceAccount", "shop/robot", uid="new")
+        del fields["data"]["token"]
+    cluster.restore(*past, "--object=secret/key")
+    assert (owner_of(cluster, secret), read(cluster, secret).read(pb.Secret).data) == (account, fields["data"])
+
+
+def test_after_a_switch_to_secretbox_the_refusal_names_the_provider_instead_of_the_token(cluster):
+    cluster.delete(add(cluster, "Secret", "shop/password", header=set_encryption_key(cluster, "k")))
+    cluster.put(b"/registry/secrets/kube-system/serving", b"k8s:enc:secretbox:v1:k:" + bytes(64))
+    note = cluster.restore("-n", "shop", token_option(cluster, "token")).note("secrets/shop/password")
+    assert "secretbox" in note
+    assert "--k3s-token-file" not in note
 
 
 def test_a_rotation_between_the_plan_and_the_commit_is_noticed(cluster):
