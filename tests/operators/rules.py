@@ -31,7 +31,9 @@ def check_stranded_writes_are_reported(site: Site, stopped: list[Machine]) -> No
     """Rule 2, for the machines whose servers have just stopped in favour of another."""
     kept = site.given_up.union(*(one.data.log.writes for one in site.machines if one.data and not one.data.dismissal))
     for one in stopped:
-        if one.data.log.writes - kept:
+        # A reset or a rollback discards the log, without which two quorums of one cluster cannot be compared.
+        is_incomparable = one.data.cluster_id in site.split_clusters and not one.data.dismissal.is_removal
+        if one.data.log.writes - kept and not is_incomparable:
             assert "writes" in status(site, one)[0], f"rule 2: nothing reports the writes that only {one.name} has"
             winner = site.dial(one, one.data.dismissal.successor_url)
             if winner and winner.data.cluster_id == one.data.dismissal.successor_id:

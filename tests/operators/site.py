@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
@@ -95,6 +96,8 @@ class Site:
         self.ids = count(0x10)
         self.backups: list[Data] = []
         self.given_up: set[int] = set()
+        self.acknowledged: defaultdict[int, set[int]] = defaultdict(set)  # by cluster id
+        self.split_clusters: set[int] = set()  # an outdated copy of a disk has helped to form a second quorum
         self.history: list[str] = []
         self._hosts: dict[str, str] = {}
 
@@ -155,6 +158,8 @@ class Site:
                 one.data.has_diverged = True
                 one.stop()
             return
+        if followers and not self.acknowledged[leader.data.cluster_id] <= log.writes:
+            self.split_clusters.add(leader.data.cluster_id)
         group = {one.data.member_id: one for one in (leader, *followers)}
         members = tuple(group[one.id].as_member(one.id, one.name) if one.id in group else one for one in log.members)
         for one in group.values():
@@ -170,6 +175,7 @@ class Site:
         log = leader.data.log.then(writes=leader.data.log.writes | {next(self.ids)})
         write_by_index = log.write_by_index | {log.end.log_index: max(log.writes)}
         self.commit(leader, replace(log, last_write=log.end, write_by_index=write_by_index))
+        self.acknowledged[leader.data.cluster_id] |= log.writes
 
     def discard(self, machine: Machine) -> None:
         """Delete a machine's data, or set it aside, in a command that says so."""
