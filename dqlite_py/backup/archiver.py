@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from dqlite_py.backup import s3, segments, storage
 from dqlite_py.backup.destination import BackupDestination, confirmed_last_index, contradicts_log
@@ -34,8 +34,22 @@ _LISTING_SHARE: Final = 0.05  # of elapsed time; a destination with many files i
 _LAST_SAMPLE_S: Final = 0.3  # at shutdown, when the other members may be gone already
 _DELETION_RETRY_DELAY_S: Final = 30.0
 _SUPERSEDED_FILES_MAX: Final = 16  # whose deletion is retried; retention deletes older ones
+_BOUNDED_SEGMENT_BYTES: Final = 2 << 20  # limits the memory that a long interval takes
+_EARLY_UPLOAD_DELAY_S: Final = 5.0  # after the previous upload
 
 log = logging.getLogger(__name__)
+
+
+class Revisions(Protocol):
+    """The range of the keyspace's live history on this member."""
+
+    @property
+    def revision(self) -> int:
+        """The last applied revision."""
+
+    @property
+    def compact_revision(self) -> int:
+        """The revision of the last compaction."""
 
 
 class _ArchiveListing(NamedTuple):
@@ -64,7 +78,8 @@ class LogArchiver:
     _sampler: CommitSampler
     _reclaimer: SpaceReclaimer
     _clock: Clock
-    _retain: Callable[[], None]  # is called when ``archived_index`` has changed
+    _retain: Callable[[], None]  # is called when ``retained_index`` may have changed
+    _revisions: Revisions
 
     def __post_init__(self) -> None:
         self._health = self._destination.health
@@ -80,7 +95,16 @@ class LogArchiver:
         self._recoverable_index: int | None = None  # the archive's end in the last listing, if it had a base
         self._upload_at_s = self._list_at_s = self._delete_at_s = 0.0
         self._listing_s = 0.0  # the duration of the last listing
-        self.archived_index = 0  # the log must be retained after it
+        self.archived_index = 0
+        self._is_bounded = bool(self._destination.history_s)
+        self._archived_revision: int | None = None  # a lower bound; None until the present run has a segment
+        self._early_upload_at_s = 0.0
+
+    @property
+    def retained_index(self) -> int:
+        """The index after which the log must be retained. A bounded archive accepts a gap before a larger log."""
+        is_hindered = self._health.archive_error or self._reclaimer.is_data_disk_short
+        return self._replica.applied_index if self._is_bounded and is_hindered else self.archived_index
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Archive log entries until ``stopping`` is set, then upload the remaining ones.
@@ -89,6 +113,7 @@ class LogArchiver:
         """
         while not stopping.is_set():
             await self._guarded_step(is_last=False)
+            self._retain()
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), min(SAMPLE_INTERVAL_S, self._interval_s / 2))
         await self._guarded_step(is_last=True)
@@ -130,6 +155,14 @@ class LogArchiver:
         is_confirmed = self._recoverable_index == self._replica.applied_index and not self._health.archive_error
         return self._is_bucket_complete and self._has_written and is_confirmed
 
+    def _is_upload_due(self, now_s: float) -> bool:
+        """A bounded archive does not wait for its long interval while it ends before the live history begins."""
+        if self._is_bounded and self._standby.is_active and not self._health.archive_error:
+            has_gap = self._archived_revision is None or self._archived_revision < self._revisions.compact_revision
+            if has_gap and now_s >= self._early_upload_at_s:
+                return True
+        return now_s >= self._upload_at_s
+
     async def _step(self) -> None:
         if self._deletion_error and self._clock.now_s() >= self._delete_at_s:
             await self._delete_superseded()
@@ -139,7 +172,7 @@ class LogArchiver:
             if self._sampler.is_current:
                 self._record_archived(None, is_current=True)
             return
-        if now_s < self._upload_at_s:
+        if not self._is_upload_due(now_s):
             if self._should_write and not self._health.archive_error:
                 await self._archive_through(self._sampler.archivable_index)
             return
@@ -148,6 +181,7 @@ class LogArchiver:
         if self._should_write:
             await self._upload(is_last=False)
         self._upload_at_s = now_s + self._interval_s / (1 if self._standby.is_active else 2)
+        self._early_upload_at_s = now_s + _EARLY_UPLOAD_DELAY_S
 
     async def _flush(self) -> None:
         if self._builder is None or not self._standby.is_active:
@@ -164,7 +198,7 @@ class LogArchiver:
         duration_s, self._listing_s = min(now_s - began_s, self._listing_s), now_s - began_s
         self._list_at_s = began_s + min(duration_s / _LISTING_SHARE, 60 + self._interval_s)
         await self._destination.require_writable(listing.timeline)
-        self._destination.record_newest_snapshot_stats(listing.timeline, self._replica.cluster_time().unix_s)
+        self._destination.record_listing(listing.timeline, self._replica.cluster_time().unix_s)
         if not await self._verify_same_history(listing):
             self._builder, self._list_at_s = None, 0.0
             return
@@ -263,6 +297,11 @@ class LogArchiver:
         # The mark is never taken from the tail, because readers compare the two.
         mark = mark_in_log(self._replica, index)
         self._builder = SegmentBuilder(self._sampler.samples, index, term, until_ms, crc, mark)
+        if self._is_bounded:
+            self._builder.target_bytes = _BOUNDED_SEGMENT_BYTES
+            if tail is None:
+                self._archived_revision = None
+                self._destination.request_base(index)
         self.archived_index = index
         self._retain()
 
@@ -274,6 +313,7 @@ class LogArchiver:
         does so if this member is up to date and the cluster's clocks are reliable.
         """
         assert self._builder is not None
+        revision = self._revisions.revision
         is_current, sample = await self._sampler.take_sample(_LAST_SAMPLE_S if is_last else SAMPLE_INTERVAL_S)
         index = self._sampler.archivable_index
         if is_last:
@@ -286,6 +326,8 @@ class LogArchiver:
             builder.record_idle_until(sample)
         builder.finish_batch()
         await self._store_complete()
+        if self._has_written and builder.last_index >= index:
+            self._archived_revision = revision
         if is_current and builder.last_index >= index:
             self._health.archive_error = ""
             self._record_archived(None, is_current=True)
@@ -326,8 +368,8 @@ class LogArchiver:
             await self._store(batch)
             del self._builder.finished_batches[0]
             self.archived_index = batch.last_index
-            self._retain()
             self._health.archive_error = ""
+            self._retain()
             self._record_archived(batch.period, is_current=False)
 
     async def _store(self, batch: SegmentBatch) -> None:
@@ -340,9 +382,14 @@ class LogArchiver:
         destination, idle = self._destination, self._idle
         period = _merged_period(idle, batch)
         batch = batch._replace(period=period or batch.period)
-        identity = destination.location, destination.member_name, self._replica.cluster_id
+        identity = destination.member_name, self._replica.cluster_id
         recipients, now_s = await destination.current_recipients(), self._clock.wall_s()
-        segment = await run_in_backup_thread(lambda _: segments.write_segment(*identity, batch, now_s, recipients))
+        segment, chunks = await run_in_backup_thread(
+            lambda _: segments.encode_segment(*identity, batch, now_s, recipients, compress=self._is_bounded)
+        )
+        if self._is_bounded:
+            await self._reclaimer.require_room_in_bound(segment.size_bytes)
+        await run_in_backup_thread(lambda _: segments.write_segment(destination.location, segment, chunks))
         self._idle = None if batch.changes else segment
         if not self._has_written:
             self._has_written = True

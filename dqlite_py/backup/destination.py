@@ -24,9 +24,10 @@ class BackupDestination:
     member_name: str
     recipients: AgeRecipients
     health: DestinationHealth
+    history_s: float = 0.0  # the age limit of a bounded archive (``--snapshot-history``); 0 for any other
     # The archiver sets this when its changes have no snapshot to be replayed on.
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
-    # If not 0, a snapshot at this index or a later one must replace changes that take too much space.
+    # If not 0, a snapshot at this index or a later one is needed, mostly to replace changes that take space.
     early_base_index: int = 0
     update_recipients: Callable[[], Awaitable[None]] | None = None  # set if they are inherited
     # Set for a mirror. It raises SnapshotRefused while the cluster's backups must not begin here.
@@ -43,10 +44,15 @@ class BackupDestination:
             await self.update_recipients()
         return self.recipients
 
-    def record_newest_snapshot_stats(self, timeline: Timeline, now_s: float) -> None:
-        """Record the time and size of the newest automatic snapshot in ``health``, whichever member
-        saved it.
-        """
+    def request_base(self, index: int) -> None:
+        """Make the scheduler save a snapshot, unless there is one at ``index`` or later."""
+        self.early_base_index = max(1, index)
+        self.base_snapshot_needed.set()
+
+    def record_listing(self, timeline: Timeline, now_s: float) -> None:
+        """Record the newest automatic snapshot and the archive's start in ``health``, whichever member wrote them."""
+        base = timeline.oldest_base_snapshot() if timeline.segments else None
+        self.health.archive_start_unix_s = base.origin.unix_time_s if base else 0.0
         newest = newest_automatic_snapshot(timeline, now_s)
         self.health.snapshot_unix_s = newest.file.unix_s if newest else 0.0
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0

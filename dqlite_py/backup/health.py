@@ -27,6 +27,7 @@ class DestinationHealth:
     archive_interval_s: float = 0.0  # 0: changes are not archived
     # When the archive was last known to hold every committed change; initially the server's start.
     archived_unix_s: float = 0.0
+    archive_start_unix_s: float = 0.0  # from when on the archive has every change; 0 without a base snapshot
     archive_failures: int = 0
     archive_error: str = ""  # why the last attempt failed; empty after a success
     retention_failures: int = 0

@@ -206,9 +206,13 @@ class Timeline:
         A restore replays archived log entries on top of a snapshot. That requires a snapshot from
         which the entries continue without a gap.
         """
+        return self.oldest_base_snapshot() is None
+
+    def oldest_base_snapshot(self) -> ListedSnapshot | None:
+        """Return the oldest snapshot that no gap separates from the newest archived entries."""
         chains = self.segment_chains()
         first = chains[-1].first_index if chains else 0
-        return all(snapshot.origin.first_replay_index < first for snapshot in self.snapshots)
+        return next((snapshot for snapshot in self.snapshots if snapshot.origin.first_replay_index >= first), None)
 
     def recovery_windows(self) -> list[RecoveryWindow]:
         """Return the time periods to which this cluster can be restored, in log order.

@@ -222,7 +222,7 @@ class SnapshotScheduler:
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
         timeline = inventory.timeline(self._replica.cluster_id)
         await self._destination.require_writable(timeline)
-        self._destination.record_newest_snapshot_stats(timeline, self._now_s())
+        self._destination.record_listing(timeline, self._now_s())
         if timeline.snapshots:
             if self._is_only_writer and self._has_saved_first_base:
                 self.first_base_listing = inventory
@@ -241,7 +241,7 @@ class SnapshotScheduler:
             return SCHEDULE_TRIGGER
         if self._needs_first_base or self._lacks_early_base(timeline):
             return BASE_TRIGGER
-        if self._config.archive_interval_s:
+        if self._health.archive_interval_s:
             # A base must not precede the archive, so the archiver's first segment comes first.
             return BASE_TRIGGER if timeline.segments and timeline.lacks_base_snapshot() else ""
         return BASE_TRIGGER if self._replica.branch_origin[0] and not timeline.snapshots else ""
@@ -271,6 +271,8 @@ class SnapshotScheduler:
                 return True
             if await claim.try_acquire(inventory):
                 break
+        if trigger == BASE_TRIGGER and self._destination.history_s and not self._needs_first_base:
+            await self._reclaimer.require_room_for_base()
         is_early = trigger == BASE_TRIGGER and self._lacks_early_base(timeline)
         await claim.run_while_renewing(self._save_with_room(trigger, inventory))
         inventory, timeline = await self._list()

@@ -116,6 +116,7 @@ class SegmentBuilder:
         self._steps: int | None = None
         self._changes: list[ArchivedEntry] = []
         self._size_bytes = 0
+        self.target_bytes = TARGET_SEGMENT_BYTES  # a batch of this size is finished
         self.finished_batches: list[SegmentBatch] = []  # the caller removes each once it is stored
 
     @property
@@ -133,7 +134,7 @@ class SegmentBuilder:
         self._changes.append(ArchivedEntry(entry.index, entry.term, unix_s, data))
         self.last_index, self._term, self._is_dirty = entry.index, entry.term, True
         self._size_bytes += len(data or b"") + _ENTRY_OVERHEAD_BYTES
-        if self._size_bytes >= TARGET_SEGMENT_BYTES:
+        if self._size_bytes >= self.target_bytes:
             self.finish_batch()
 
     def record_idle_until(self, sample: CommitSample) -> None:

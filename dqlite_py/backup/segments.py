@@ -7,6 +7,7 @@ without entries only extends the covered period of an idle cluster.
 The name carries everything that listing, retention and planning need, so none of them reads or
 decrypts a file::
 
+    format 3: as in format 2, but with the ending .changes.z[.age]
     format 2: NODE[,MARKS]-TERM+CRC+FROM_MS+SPAN_MS-CLUSTER-FIRST-LAST-UNIXTIME.changes[.age]
     format 1: NODE-CLUSTER-FIRST-LAST-UNIXTIME.changes
 
@@ -19,12 +20,16 @@ The content is the MessagePack list ``[format, header, entries]``, followed by i
 entry is ``[index, term, time, data]``. The header is the cluster id in format 1, and
 ``[cluster id, first, last, from_ms, until_ms]`` in format 2. In format 1, the time of an entry is
 when that server archived it, which is only an upper bound of its commit time.
+
+Format 3 is format 2 with the list compressed by zlib; the SHA-256 is that of the compressed bytes. Only
+``--snapshot-history`` writes it. Versions before 0.6.0 ignore these files because of their ending.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import zlib
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -37,12 +42,15 @@ from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients
 from dqlite_py.backup.history import UNKNOWN_MARK
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 
-SEGMENT_FORMAT: Final = 2
+SEGMENT_FORMAT: Final = 3
+_UNCOMPRESSED_FORMAT: Final = 2
+_COMPRESSED_SUFFIX: Final = ".z"
+_COMPRESSION_LEVEL: Final = 1
 _DIGEST_BYTES: Final = 32
 _NAME: Final = re.compile(
     r"(?P<node>[^+]+?)(?:,(?P<previous_mark>[0-9a-f]{8})(?P<last_mark>[0-9a-f]{8}))?"
     r"(?:-(?P<term>\d+)\+(?P<crc>[0-9a-f]{8})\+(?P<from>\d{1,14})\+(?P<span>\d{1,14}))?"
-    r"-(?P<cluster>[0-9a-f]+)-(?P<first>\d+)-(?P<last>\d+)-(?P<time>\d{1,11})\.changes(?:\.age)?",
+    r"-(?P<cluster>[0-9a-f]+)-(?P<first>\d+)-(?P<last>\d+)-(?P<time>\d{1,11})\.changes(?:\.z)?(?:\.age)?",
     re.ASCII,
 )
 
@@ -87,6 +95,11 @@ class ArchiveSegment(NamedTuple):
     previous_mark: int = UNKNOWN_MARK  # at ``first_index - 1``
     last_mark: int = UNKNOWN_MARK
 
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the file has format 3."""
+        return self.name.removesuffix(encryption.ENCRYPTED_SUFFIX).endswith(_COMPRESSED_SUFFIX)
+
 
 class SegmentBatch(NamedTuple):
     """The log entries and metadata for one archive file (a segment) that has not been written yet."""
@@ -121,13 +134,10 @@ def parse_name(name: str, size_bytes: int = 0) -> ArchiveSegment | None:
     return ArchiveSegment(first, last, name, *source, period, *file, crc, previous_mark, last_mark)
 
 
-def write_segment(
-    location: str, node: str, cluster_id: int, batch: SegmentBatch, now_s: float, recipients: AgeRecipients
-) -> ArchiveSegment:
-    """Store a batch of log entries as a segment file, atomically and durably.
-
-    Blocks; raises SnapshotRefused.
-    """
+def encode_segment(
+    node: str, cluster_id: int, batch: SegmentBatch, now_s: float, recipients: AgeRecipients, *, compress: bool = False
+) -> tuple[ArchiveSegment, list[bytes]]:
+    """Return the segment for a batch of log entries, and the chunks of its file. Blocks; raises SnapshotRefused."""
     from_ms, until_ms = batch.period or (0, 0)
     marks = f",{batch.previous_mark:08x}{batch.last_mark:08x}" if batch.previous_mark or batch.last_mark else ""
     name = (
@@ -136,15 +146,22 @@ def write_segment(
         f"-{cluster_id:x}-{batch.first_index}-{batch.last_index}-{int(now_s) + 1}.changes"
     )
     header = [cluster_id, batch.first_index, batch.last_index, from_ms, until_ms]
-    body = msgpack.packb([SEGMENT_FORMAT, header, batch.changes])
+    body = msgpack.packb([SEGMENT_FORMAT if compress else _UNCOMPRESSED_FORMAT, header, batch.changes])
+    if compress:
+        name, body = name + _COMPRESSED_SUFFIX, zlib.compress(body, _COMPRESSION_LEVEL)
     chunks = [body, sha256(body).digest()]
     if recipients:
         name += encryption.ENCRYPTED_SUFFIX
         chunks = [encryption.encrypt_bytes(b"".join(chunks), recipients)]
-    storage.create_destination(location)
-    storage.store_bytes(os.path.join(location, name), chunks)
     segment = parse_name(name, sum(map(len, chunks)))
     assert segment is not None, name
+    return segment, chunks
+
+
+def write_segment(location: str, segment: ArchiveSegment, chunks: Sequence[bytes]) -> ArchiveSegment:
+    """Store an encoded segment atomically and durably, and return it. Blocks; raises SnapshotRefused."""
+    storage.create_destination(location)
+    storage.store_bytes(os.path.join(location, segment.name), chunks)
     return segment
 
 
@@ -161,11 +178,11 @@ def read_segment(location: str, segment: ArchiveSegment, identities: AgeIdentiti
     if sha256(body).digest() != data[-_DIGEST_BYTES:]:
         raise SnapshotRefused(reason=f"{path} is damaged: its SHA-256 does not match")
     try:
-        version, header, rows = msgpack.unpackb(body)
+        version, header, rows = msgpack.unpackb(zlib.decompress(body) if segment.is_compressed else body)
         if version > SEGMENT_FORMAT:
             raise SnapshotRefused(reason=f"{path} has format {version}, but this version reads up to {SEGMENT_FORMAT}")
         changes = [ArchivedEntry(*row) for row in rows]
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, zlib.error) as error:
         raise SnapshotRefused(reason=f"{path} is not a valid file of archived changes") from error
     indexes = [change.log_index for change in changes]
     is_complete = len(indexes) == segment.last_index + 1 - segment.first_index and all(

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Final
 
 from dqlite_py.backup import overlap
-from dqlite_py.backup.archiver import LogArchiver
+from dqlite_py.backup.archiver import LogArchiver, Revisions
 from dqlite_py.backup.claims import CLAIM_EXPIRY_S, StopMarker
 from dqlite_py.backup.destination import BackupDestination
-from dqlite_py.backup.encryption import parse_recipients
+from dqlite_py.backup.encryption import AgeRecipients, parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.inventory import BackupInventory
 from dqlite_py.backup.recipients import ClusterRecipients
@@ -49,6 +49,7 @@ class BackupService:
         clock: Clock,
         health: BackupHealth,
         *,
+        revisions: Revisions,
         auto_restores: bool = False,
         is_founding: bool = False,
     ) -> None:
@@ -73,18 +74,17 @@ class BackupService:
         self._places = [config.directory or member.data_dir + DEFAULT_DIRECTORY_SUFFIX]
         self._places += [config.mirror] if config.mirror else []
         recipients = parse_recipients(config.recipients)
-        destinations: list[BackupDestination] = []
-        for location in self._places:
-            record = DestinationHealth(location, archive_interval_s=config.archive_interval_s)
-            health.destinations.append(record)
-            destination = BackupDestination(location, member.name, recipients, record)
-            destinations.append(destination)
+        destinations = _destinations(self._places, config, member.name, recipients)
+        for destination in destinations:
+            health.destinations.append(record := destination.health)
             reclaimer = SpaceReclaimer(destination, replica, member.data_dir, clock)
             self._reclaimers.append(reclaimer)
             self._schedulers.append(SnapshotScheduler(destination, replica, saver, reclaimer, config, clock))
-            if config.archive_interval_s:
+            if record.archive_interval_s:
                 record.archived_unix_s = clock.wall_s()
-                archiver = LogArchiver(destination, replica, self._sampler, reclaimer, clock, self._retain_log)
+                archiver = LogArchiver(
+                    destination, replica, self._sampler, reclaimer, clock, self._retain_log, revisions
+                )
                 self._archivers.append(archiver)
         for mirror in destinations[1:]:
             mirror.check_new_timeline = self._require_first_snapshot
@@ -221,7 +221,7 @@ class BackupService:
             await asyncio.wait(archiving)
         for attempt in range(_FINAL_ATTEMPTS):
             await asyncio.sleep(attempt * _FINAL_RETRY_S)
-            if self._archivers and self._archivers[number].archived_index < index:
+            if number < len(self._archivers) and self._archivers[number].archived_index < index:
                 await self._archivers[number].run(self._stopping)
             try:
                 return await self._schedulers[number].save_unless_recoverable(index, stale=stale)
@@ -242,7 +242,18 @@ class BackupService:
             log.error("cannot archive the last changes before shutdown", extra=fields)
 
     def _retain_log(self) -> None:
-        self._replica.retain_log_after(min(a.archived_index for a in self._archivers))
+        self._replica.retain_log_after(min(a.retained_index for a in self._archivers))
+
+
+def _destinations(
+    places: list[str], config: SnapshotConfig, name: str, recipients: AgeRecipients
+) -> list[BackupDestination]:
+    """Return the destinations of the member ``name``. Only the first one gets the archive of ``--snapshot-history``."""
+    records = [DestinationHealth(place, archive_interval_s=config.archive_interval_s) for place in places]
+    first, *mirrors = (BackupDestination(record.location, name, recipients, record) for record in records)
+    if config.keeps_history:
+        first.history_s, first.health.archive_interval_s = config.history_s, config.primary_archive_interval_s
+    return [first, *mirrors]
 
 
 async def _wait_for_any(*events: asyncio.Event, timeout_s: float | None = None) -> bool:

@@ -1,4 +1,4 @@
-"""Deletion of backups before they expire, when a backup directory's disk is too full.
+"""Deletion of backups before they expire, when their disk is too full or the archive exceeds its bound.
 
 Retention runs only after a snapshot, which needs space itself. Without this module, backups could
 therefore stop the writes of a member whose disk they share, or their own successors, for good.
@@ -15,9 +15,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from dqlite_py.backup import retention, s3, snapshot_file, space_plan, storage
+from dqlite_py.backup import archive_bound, retention, s3, snapshot_file, space_plan, storage
+from dqlite_py.backup.archive_bound import ArchiveBound
 from dqlite_py.backup.destination import BackupDestination
-from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, format_time, segment_end_ms
+from dqlite_py.backup.inventory import (
+    BackupInventory,
+    BackupLister,
+    ListedSnapshot,
+    Timeline,
+    format_time,
+    segment_end_ms,
+)
 from dqlite_py.backup.snapshot_file import SnapshotRefused, Tick
 from dqlite_py.backup.space_plan import Expendable
 from dqlite_py.backup.threads import run_in_backup_thread
@@ -71,8 +79,8 @@ def measure_disk(directory: str, data_dir: str) -> DiskSpace | None:
 class SpaceReclaimer:
     """Gives up this cluster's oldest automatic backups in one destination, if that ends a shortage.
 
-    It does nothing in a bucket. A failure is reported as one of retention, and never raised. Use
-    it only on the event loop.
+    In a bucket, it only enforces the bound of the archive. A failure is reported as one of retention,
+    and only the ``require_`` methods raise it. Use it only on the event loop.
     """
 
     _destination: BackupDestination
@@ -87,10 +95,16 @@ class SpaceReclaimer:
         self._lock = asyncio.Lock()
         self._is_saving = False
         self._short_polls = 0
+        self._bounded_bytes = 0  # the size of a bounded archive when this member last changed it
         self._is_ample = False
         self._listed_free_bytes, self._relist_at_s = 0, 0.0
         self._resume_at_s = self._report_until_s = 0.0
         self._error = ""
+
+    @property
+    def is_data_disk_short(self) -> bool:
+        """Whether the member's writes were about to be refused at the last measurement."""
+        return self._short_polls > 0
 
     async def run(self) -> None:
         """Keep the member writable until cancelled, if its data directory is on the same disk."""
@@ -133,7 +147,7 @@ class SpaceReclaimer:
     async def _guarded(self, step: Callable[[DiskSpace], Awaitable[None]]) -> None:
         try:
             async with self._lock:
-                disk = await run_in_backup_thread(lambda _: measure_disk(self._location, self._data_dir))
+                disk = await self._measure()
                 if disk is not None:
                     await step(disk)
         except SnapshotRefused as error:
@@ -146,6 +160,65 @@ class SpaceReclaimer:
             if self._health.retention_error == self._error:
                 self._health.retention_error = ""
             self._error = ""
+
+    # --- the bound of --snapshot-history ------------------------------------------------------
+    async def require_room_in_bound(self, size_bytes: int) -> None:
+        """Trim a bounded archive for a new segment. Raises SnapshotRefused if that must not be written now."""
+        async with self._lock:
+            limit_bytes = await self._trim(size_bytes)
+            if self._bounded_bytes + size_bytes > limit_bytes:
+                raise SnapshotRefused(
+                    reason=f"the archive is paused at its size limit, which is {limit_bytes / _MIB:.1f} MiB with the "
+                    "present free space. If it does not resume, free some disk space"
+                )
+            self._bounded_bytes += size_bytes
+
+    async def require_room_for_base(self) -> None:
+        """Raise SnapshotRefused if a snapshot would take space from the member's writes or from other backups."""
+        disk = await self._measure()
+        if disk is not None and disk.free_bytes < (needed_bytes := self._snapshot_bytes(disk)):
+            raise SnapshotRefused(
+                reason=f"not enough disk space in {self._location} for a base snapshot: "
+                f"{disk.free_bytes // _MIB} MiB free, {needed_bytes // _MIB + 1} MiB needed"
+            )
+
+    async def _trim(self, incoming_bytes: int) -> int:
+        """Delete the files that exceed the bound, and return the size limit."""
+        timeline, own, inventory = await self._list()
+        kept, now = self._kept(inventory, own), self._replica.cluster_time()
+        files = archive_bound.bounded_files(timeline, [one for one in own if one not in kept])
+        self._bounded_bytes = archive_bound.segment_bytes(files)
+        limit_bytes = self._size_limit_bytes(await self._measure())
+        if inventory.is_forked(timeline.cluster_id):  # the archiver has stopped, and indexes do not order the files
+            self._bounded_bytes = 0
+            return 0
+        bound = ArchiveBound(limit_bytes, self._destination.history_s, now.unix_s if now.is_reliable else None)
+        expired, remaining_bytes, needs_base = archive_bound.plan_trim(files, bound, incoming_bytes)
+        replacements = kept if any(one.snapshot for one in expired) else []
+        if await run_in_backup_thread(partial(_first_damaged, replacements)) is not None:
+            expired, needs_base = [one for one in expired if one.segments], True
+        if expired:
+            log.info("archive trimmed to its bound", extra={"folder": self._location, "detail": _describe(expired)})
+            await run_in_backup_thread(partial(_delete_files, self._location, expired))
+            self._destination.record_listing((await self._list())[0], now.unix_s)
+        self._bounded_bytes = remaining_bytes
+        if needs_base and not self._is_saving:
+            self._destination.request_base(self._replica.applied_index)
+        return limit_bytes
+
+    def _size_limit_bytes(self, disk: DiskSpace | None) -> int:
+        if disk is None:
+            return archive_bound.MAX_ARCHIVE_BYTES
+        needed_bytes = max([self._snapshot_bytes(disk), *(goal.free_bytes for goal in self._write_goals(disk))])
+        return archive_bound.size_limit_bytes(disk.capacity_bytes, disk.free_bytes + self._bounded_bytes - needed_bytes)
+
+    async def _list(self) -> tuple[Timeline, list[ListedSnapshot], BackupInventory]:
+        """Return this cluster's timeline, its automatic snapshots, and the whole listing."""
+        inventory = await run_in_backup_thread(lambda _: self._lister.list())
+        return inventory.timeline(self._replica.cluster_id), self._own_snapshots(inventory), inventory
+
+    async def _measure(self) -> DiskSpace | None:
+        return await run_in_backup_thread(lambda _: measure_disk(self._location, self._data_dir))
 
     # --- how much space is needed -------------------------------------------------------------
     def _snapshot_bytes(self, disk: DiskSpace) -> int:
@@ -172,6 +245,10 @@ class SpaceReclaimer:
         return report.free_bytes - report.available_bytes
 
     async def _poll(self, disk: DiskSpace) -> None:
+        if self._bounded_bytes > self._size_limit_bytes(disk):
+            self._is_ample = False
+            await self._trim(0)
+            return
         goals, snapshot_bytes = self._write_goals(disk), self._snapshot_bytes(disk)
         write_bytes = goals[0].free_bytes if goals else 0
         self._short_polls = self._short_polls + 1 if disk.free_bytes < write_bytes else 0
@@ -201,8 +278,7 @@ class SpaceReclaimer:
         snapshots = inventory.timeline(self._replica.cluster_id).snapshots
         other_bytes = sum(one.size_bytes for one in candidates) - newest_bytes
         if snapshots and newest_bytes > max(other_bytes, snapshots[-1].file.size_bytes, _MIB):
-            self._destination.early_base_index = self._replica.applied_index
-            self._destination.base_snapshot_needed.set()
+            self._destination.request_base(self._replica.applied_index)
 
     # --- deleting -----------------------------------------------------------------------------
     def _own_snapshots(self, inventory: BackupInventory) -> list[ListedSnapshot]:
@@ -222,10 +298,9 @@ class SpaceReclaimer:
 
     async def _reclaim(self, goals: Sequence[_Goal]) -> None:
         """Reach the first of ``goals`` that can be reached. Delete nothing if none can."""
-        inventory = await run_in_backup_thread(lambda _: self._lister.list())
-        own = self._own_snapshots(inventory)
+        timeline, own, inventory = await self._list()
         # Measured after the listing, so that another member's deletion is not made up for twice.
-        disk = await run_in_backup_thread(lambda _: measure_disk(self._location, self._data_dir))
+        disk = await self._measure()
         while disk is not None:
             chosen, purpose = _plan(self._candidates(inventory, own), goals, disk.free_bytes)
             kept = self._kept(inventory, own) if any(one.snapshot for one in chosen) else []
@@ -234,7 +309,7 @@ class SpaceReclaimer:
                 await self._delete(chosen, purpose)
                 return
             own.remove(damaged)  # as in `snapshot prune`, it is neither counted nor deleted
-            inventory.timeline(self._replica.cluster_id).snapshots.remove(damaged)
+            timeline.snapshots.remove(damaged)
 
     async def _delete(self, chosen: Sequence[Expendable], purpose: str) -> None:
         if not chosen:
@@ -247,8 +322,7 @@ class SpaceReclaimer:
         await run_in_backup_thread(partial(_delete_files, self._location, chosen))
         self._relist_at_s = 0.0
         if any(one.is_newest_run for one in chosen):
-            self._destination.early_base_index = self._replica.applied_index
-            self._destination.base_snapshot_needed.set()
+            self._destination.request_base(self._replica.applied_index)
 
 
 def _plan(candidates: Sequence[Expendable], goals: Sequence[_Goal], free_bytes: int) -> tuple[list[Expendable], str]:

@@ -182,6 +182,7 @@ def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
         "snapshot_overdue": destination.snapshot_overdue,
         "snapshot_error": destination.snapshot_error or None,
         "archive_lag_s": round(destination.archive_lag_s, 1) if archives else None,
+        "archive_start_unix_s": int(destination.archive_start_unix_s) or None,
         "archive_overdue": destination.archive_overdue,
         "archive_error": destination.archive_error or None,
         "retention_error": destination.retention_error or None,
@@ -215,11 +216,23 @@ def _print_members(view: ClusterView, *, everybody: bool) -> None:
         click.echo(f"SQLite versions differ: {parts}.")
     _print_leader_priorities(view)
     _print_read_replicas(view)
+    _print_archives(view)
     if view.auth_enabled is not None:
         click.echo(f"Authentication: {'enabled' if view.auth_enabled else 'disabled'}")
     if view.webhooks:
         lag = format_duration(max(webhook.lag_s for webhook in view.webhooks))
         click.echo(f"Webhooks: {len(view.webhooks)}, longest lag {lag}")
+
+
+def _print_archives(view: ClusterView) -> None:
+    """Print how far back each server's archive reaches without a gap."""
+    parts = {}
+    for report in view.reports:
+        starts = (destination.archive_start_unix_s for destination in report.description.backup_destinations)
+        if start_s := min(filter(None, starts), default=0):
+            parts[view.server_name(report)] = format_duration(max(0, time.time() - start_s))
+    if parts:
+        click.echo(f"Archive reaches back: {', '.join(f'{age} on {name}' for name, age in sorted(parts.items()))}")
 
 
 def _print_read_replicas(view: ClusterView) -> None:

@@ -26,6 +26,8 @@ RECOVERY_ONLY_FLAGS: Final = frozenset(
 )
 """Flags that describe one recovery, not the server. They apply even with ``--config-file``."""
 
+HISTORY_INTERVAL_S: Final = 300.0  # Kubernetes compacts only revisions that are at least this old
+
 
 @dataclass(frozen=True, slots=True)
 class SnapshotConfig:
@@ -74,6 +76,24 @@ class SnapshotConfig:
         "recipients of the other members.",
         placeholder="KEYS",
     )
+    history_s: float = setting(
+        "snapshot-history",
+        parsing.duration_parser(),
+        "0s",
+        "Keep the changes of this period beside the scheduled snapshots, in a compressed archive of limited size. "
+        "0 disables it, and --snapshot-changes replaces it.",
+        placeholder="DURATION",
+    )
+
+    @property
+    def keeps_history(self) -> bool:
+        """Whether ``--snapshot-history`` is in effect. Removing the schedule turns off both kinds of backup."""
+        return bool(self.history_s and self.schedule and not self.archive_interval_s)
+
+    @property
+    def primary_archive_interval_s(self) -> float:
+        """The interval at which either setting archives changes to the first destination; 0 if neither does."""
+        return HISTORY_INTERVAL_S if self.keeps_history else self.archive_interval_s
 
 
 def _optional_revision(name: str, value: Any) -> int | None:

@@ -615,6 +615,7 @@ class BackupDestination(_message.Message):
     RETENTION_ERROR_FIELD_NUMBER: _builtins.int
     SETTING_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
+    ARCHIVE_START_UNIX_S_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """Empty for users without the role root, who also get a placeholder for each error text."""
     snapshot_unix_s: _builtins.float
@@ -637,6 +638,8 @@ class BackupDestination(_message.Message):
     """The setting that names the destination: "snapshot-dir" or "snapshot-mirror"."""
     given_up: _builtins.str
     """The backups that this member deleted within the last day for lack of disk space; otherwise empty."""
+    archive_start_unix_s: _builtins.float
+    """Unix seconds from which on the archive has every change; 0 if it has no base snapshot, and before 0.6.0."""
     def __init__(
         self,
         *,
@@ -652,10 +655,11 @@ class BackupDestination(_message.Message):
         retention_error: _builtins.str = ...,
         setting: _builtins.str = ...,
         given_up: _builtins.str = ...,
+        archive_start_unix_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "given_up", b"given_up", "place", b"place", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "archive_start_unix_s", b"archive_start_unix_s", "given_up", b"given_up", "place", b"place", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -46,6 +46,8 @@ def probe_destinations(config: ServerConfig) -> list[str]:
     has a problem.
     """
     faults = []
+    if config.snapshots.history_s and not _makes_backups(config):
+        faults.append("--snapshot-history has no effect without --snapshot-schedule")
     for setting, place in _destinations(config).items() if _makes_backups(config) else ():
         try:
             storage.probe_destination(place)

@@ -316,6 +316,7 @@ class ServerServices:
                 own,
                 clock,
                 self.backups,
+                revisions=self._machine,
                 auto_restores=self._config.join.auto_restore,
                 is_founding=is_founding,
             )

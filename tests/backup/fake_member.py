@@ -39,6 +39,7 @@ class FakeBackupMember:
 
     cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)
     leader_id, auto_restore_index = member_id, 0
+    revision = compact_revision = 0
     db_size_bytes, databases = 0, SimpleNamespace(list_databases=list)
 
     def __init__(self, *failures: Exception) -> None:
@@ -98,7 +99,7 @@ class FakeBackupMember:
         member: Any = self
         clock: Any = SimpleNamespace(now_s=asyncio.get_running_loop().time, wall_s=self.now_s)
         own = MemberConfig(name="n1", data_dir=self.data_dir)
-        return BackupService(member, member, config, own, clock, health, **options)
+        return BackupService(member, member, config, own, clock, health, revisions=member, **options)
 
     def run_backups(self, config: SnapshotConfig, duration_s: float) -> DestinationHealth:
         """Run the backup service from noon for a virtual duration, and return its health."""

@@ -217,9 +217,10 @@ class HistoryModel:
         if sample is not None:
             builder.record_idle_until(sample)
         builder.finish_batch()
-        source, now_s = (str(self.place), member.name, self.cluster_id), self.now_ms / 1000
+        source, now_s = (member.name, self.cluster_id), self.now_ms / 1000
         for batch in builder.finished_batches:
-            self._stored.append(segments.write_segment(*source, batch, now_s, NO_RECIPIENTS))
+            encoded = segments.encode_segment(*source, batch, now_s, NO_RECIPIENTS)
+            self._stored.append(segments.write_segment(str(self.place), *encoded))
         builder.finished_batches.clear()
 
     def _stop_or_start(self) -> None:

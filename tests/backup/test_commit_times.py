@@ -35,7 +35,7 @@ def archived(tmp_path: Path, builder: SegmentBuilder) -> Path:
     save(place)
     builder.finish_batch()
     for batch in builder.finished_batches:
-        segments.write_segment(str(place), "n1", CLUSTER, batch, 3000.0, NO_RECIPIENTS)
+        segments.write_segment(str(place), *segments.encode_segment("n1", CLUSTER, batch, 3000.0, NO_RECIPIENTS))
     return place
 
 

@@ -108,7 +108,8 @@ def assert_fits(situation: Situation, decision: Decision) -> None:
     assert settings.flags.is_on("follow-address") == ("--address" not in situation.words)
     if settings.flags.is_on("follow-address"):
         assert settings.flags.value("exclude-addresses") == k3s.record.get("virtual-ip", "")
-    assert not settings.saved.without("cluster-init|server|address|snapshot-schedule")  # 0.4.0 accepts these
+    assert not settings.saved.without("cluster-init|server|address|snapshot-schedule|snapshot-history")
+    assert settings.saved.value("snapshot-history") == ("" if situation.service.has_data else "48h")
     assert settings.flags.value("snapshot-schedule") == "0 */12 * * *"
     assert decision.is_join == ("--server" in situation.words and not situation.service.has_data)
     assert not any(secret in step for step in decision.steps for secret in (TOKEN, k3s.secret))
@@ -347,6 +348,7 @@ def test_a_migration_keeps_the_backups_of_embedded_etcd() -> None:
         "--snapshot-mirror=s3://offsite/edge",
         "--snapshot-schedule=0 */6 * * *",
         "--snapshot-retention=30",
+        "--snapshot-history=48h",
         "--quota-backend-bytes=8000000000",
     }
     assert choices.variables == {

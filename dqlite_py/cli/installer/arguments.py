@@ -28,7 +28,8 @@ Usage:
 previous run are kept. With flags, they are all replaced; `dqlite-py service set` changes single ones.
 
 Options:
-  --k3s                 Also run a k3s server on this datastore, and take backups twice a day.
+  --k3s                 Also run a k3s server on this datastore, take backups twice a day, and keep
+                        the changes of two days (--snapshot-history 0 turns that off).
   --k3s-installer FILE  If k3s is not installed, run this copy of its installer instead of
                         downloading https://get.k3s.io.
   --virtual-ip ADDRESS  Serve the Kubernetes API on this address, which keepalived moves between

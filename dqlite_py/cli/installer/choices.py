@@ -19,6 +19,7 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.system.address_choice import choose_address, is_ip_address
 
 DEFAULT_BACKUPS: Final = "--snapshot-schedule=0 */12 * * *"  # as with k3s's embedded etcd
+DEFAULT_HISTORY: Final = "--snapshot-history=48h"  # five snapshots of that schedule reach as far
 _UNSPECIFIC_HOSTS: Final = ("0.0.0.0", "::", "localhost", "127.0.0.1", "::1")  # noqa: S104
 
 
@@ -48,6 +49,8 @@ def choose(facts: Facts) -> Choices:
         saved = settings.saved.plus(translation.flags)
         if facts.request.k3s and not settings.configured.only("snapshot-schedule"):
             saved = saved.with_defaults(DEFAULT_BACKUPS)
+        if _gets_default_history(facts):
+            saved = saved.plus([DEFAULT_HISTORY])
         if facts.rebuilds_k3s and not settings.configured.only("bump-revision|mark-compacted"):
             saved = saved.plus(REVISION_BUMP)  # agents that have survived saw later revisions
         address = _address(facts)
@@ -55,6 +58,17 @@ def choose(facts: Facts) -> Choices:
     elif settings.signs_certificates:
         settings = revised(settings, settings.saved, _address(facts))
     return Choices(settings, choose_activation(facts), translation, _variables(facts, settings, translation))
+
+
+def _gets_default_history(facts: Facts) -> bool:
+    """An existing member keeps its settings, and the operator's own choices about backups take precedence."""
+    own, service = facts.settings.configured, facts.service
+    if not facts.request.k3s or (service.has_data and not service.saved.only("snapshot-history")):
+        return False
+    has_no_schedule = own.only("snapshot-schedule") and not own.value("snapshot-schedule")
+    # A bucket is not local, and a joining server may share its directory with servers that have other settings.
+    is_elsewhere = "://" in own.value("snapshot-dir") or (own.value("snapshot-dir") and own.value("server"))
+    return not (own.only("snapshot-history|snapshot-changes") or has_no_schedule or is_elsewhere)
 
 
 def choose_activation(facts: Facts) -> Activation:

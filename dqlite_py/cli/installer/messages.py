@@ -10,7 +10,7 @@ from typing import Final
 
 from dqlite_py.cli.installer import units
 from dqlite_py.cli.installer.arguments import Request, command_name
-from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, Choices
+from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, DEFAULT_HISTORY, Choices
 from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
 from dqlite_py.cli.installer.facts import Command, Contact, Facts, K3sFacts
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
@@ -52,11 +52,25 @@ def announce(facts: Facts, choices: Choices) -> None:
         )
     if facts.service.has_data and facts.cluster.contact is Contact.UNREACHABLE and facts.request.flags.only("server"):
         warn(f"cannot reach {servers}, so this server's membership was not verified")
-    for text in choices.translation.notes:
+    for text in (*choices.translation.notes, *_history_notes(facts, settings)):
         say(printable(text))
     k3s_warnings = _k3s_warnings(facts, facts.k3s, choices) if facts.k3s and facts.sets_up_k3s else ()
     for text in (*choices.translation.warnings, *k3s_warnings):
         warn(printable(text))
+
+
+def _history_notes(facts: Facts, settings: Settings) -> Iterator[str]:
+    """Yield a note for a k3s server with scheduled snapshots whose operator has not decided about an archive."""
+    own, has_k3s = settings.configured, facts.sets_up_k3s or facts.service.has_k3s
+    is_undecided = own.value("snapshot-schedule") and not own.only("snapshot-history|snapshot-changes")
+    if has_k3s and is_undecided and facts.command is not Command.SET:
+        step = f"run `dqlite-py service set {DEFAULT_HISTORY}`"
+        if settings.config_file:
+            step = f"add '{DEFAULT_HISTORY.removeprefix('--').replace('=', ': ')}' to {settings.config_file}"
+        yield (
+            "This server archives no changes, so after ten minutes a deleted object can return only from a snapshot. "
+            f"To keep the changes of two days, {step} on each server."
+        )
 
 
 def _k3s_warnings(facts: Facts, local: K3sFacts, choices: Choices) -> Iterator[str]:
@@ -105,7 +119,8 @@ def _k3s_join_command(settings: Settings, request: Request) -> str:
     """Return the command that sets up another machine with the same release of k3s and backup settings."""
     variables = [f"{name}={shlex.quote(os.environ[name])}" for name in _K3S_SOURCE_VARIABLES if os.environ.get(name)]
     words = ["--k3s", *(["--k3s-installer", request.k3s_installer] if request.k3s_installer else [])]
-    words += [word for word in settings.saved.only("snapshot-[a-z-]+") if word != DEFAULT_BACKUPS]
+    implied = (DEFAULT_BACKUPS,) if settings.configured.value("snapshot-dir") else (DEFAULT_BACKUPS, DEFAULT_HISTORY)
+    words += [word for word in settings.saved.only("snapshot-[a-z-]+") if word not in implied]
     words += ["--server", settings.client_url, "--token", "TOKEN" if request.is_dry_run else join_token(settings)]
     return " ".join([*variables, command_name(os.environ), shlex.join(words)])
 

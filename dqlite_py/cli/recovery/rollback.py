@@ -83,7 +83,8 @@ class Rollback:
             self._stage(target, progress)
 
     def _may_need_last_changes(self) -> bool:
-        interval_s, until_s = self._machine.config.snapshots.archive_interval_s, self._arguments.target.unix_s
+        interval_s = self._machine.config.snapshots.primary_archive_interval_s
+        until_s = self._arguments.target.unix_s
         is_recent = until_s is None or 0 <= time.time() - until_s < interval_s + _ARCHIVE_DELAY_S
         return bool(interval_s) and is_recent and rewind.is_destination(self._source)
 

@@ -1,0 +1,85 @@
+"""The limits on the size and the age of the archive that ``--snapshot-history`` keeps. No I/O.
+
+Changes are useless without the snapshot before them, so they expire in runs, from one snapshot to the
+next. Additional base snapshots keep each run small enough that most of the archive outlasts it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from dqlite_py.backup.inventory import ListedSnapshot, Timeline, segment_end_ms
+from dqlite_py.backup.retention import BASE_TRIGGER
+from dqlite_py.backup.segments import ArchiveSegment
+from dqlite_py.backup.space_plan import Expendable, expendables
+
+MAX_ARCHIVE_BYTES: Final = 1 << 30
+_CAPACITY_SHARE: Final = 0.05
+_SPARE_SHARE: Final = 0.5
+_RUN_SIZE_SHARE: Final = 1 / 3
+_RUN_AGE_SHARE: Final = 0.5
+
+
+class ArchiveBound(NamedTuple):
+    """The limits at one moment."""
+
+    size_bytes: int
+    age_s: float
+    now_s: float | None  # None while the cluster's time is unreliable; nothing expires by age then
+
+    def has_aged(self, segment: ArchiveSegment, share: float = 1.0) -> bool:
+        """Return whether a segment is older than this share of the age limit."""
+        return self.now_s is not None and self.now_s - segment_end_ms(segment) / 1000 > share * self.age_s
+
+
+class Trim(NamedTuple):
+    """The actions that keep an archive within its bound."""
+
+    expired: list[Expendable]
+    remaining_bytes: int
+    needs_base: bool
+
+
+def size_limit_bytes(capacity_bytes: int, spare_bytes: int) -> int:
+    """Return the size limit on a disk that would have ``spare_bytes`` to spare without the archive."""
+    return max(0, int(min(MAX_ARCHIVE_BYTES, capacity_bytes * _CAPACITY_SHARE, spare_bytes * _SPARE_SHARE)))
+
+
+def bounded_files(timeline: Timeline, deletable: Sequence[ListedSnapshot]) -> list[Expendable]:
+    """Return the files to which the bound applies, in the order of deletion.
+
+    Scheduled snapshots are left to retention, as are the segments and bases of ``--snapshot-changes``.
+    """
+    own = [segment for segment in timeline.segments if segment.is_compressed]
+    foreign_end = max((one.last_index for one in timeline.segments if not one.is_compressed), default=-1)
+    bases = [one for one in deletable if one.origin.trigger == BASE_TRIGGER and one.origin.index > foreign_end]
+    return expendables(replace(timeline, segments=own), bases, is_forked=False)
+
+
+def segment_bytes(files: Sequence[Expendable]) -> int:
+    """Return the total size of the segments among ``files``."""
+    return sum(one.size_bytes for one in files if one.segments)
+
+
+def plan_trim(files: Sequence[Expendable], bound: ArchiveBound, incoming_bytes: int) -> Trim:
+    """Plan to make room for a new segment.
+
+    The newest run expires only if it exceeds the size limit by itself. Snapshots expire only along with a run.
+    """
+    remaining_bytes = segment_bytes(files)
+    if incoming_bytes > bound.size_bytes:  # no deletion would help
+        incoming_bytes = 0
+    expired: list[Expendable] = []
+    for item in files:
+        if item.segments:
+            fits = remaining_bytes + (0 if item.is_newest_run else incoming_bytes) <= bound.size_bytes
+            if fits and (item.is_newest_run or not bound.has_aged(item.segments[-1])):
+                break
+            remaining_bytes -= item.size_bytes
+        expired.append(item)
+    newest = next((item for item in files if item.is_newest_run), Expendable())
+    is_large = newest.size_bytes > min(bound.size_bytes * _RUN_SIZE_SHARE, bound.size_bytes - incoming_bytes)
+    is_old = any(bound.has_aged(one, _RUN_AGE_SHARE) for one in newest.segments if one.first_index <= one.last_index)
+    return Trim(expired if segment_bytes(expired) else [], remaining_bytes, is_large or is_old)
