@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Sequence
 
 import click
 
@@ -18,7 +19,7 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.cli.output import print_table
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.pb import admin_pb2, auth_pb2
+from dqlite_py.pb import admin_pb2, auth_pb2, sql_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.tls import der, pem
@@ -48,27 +49,31 @@ def status_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
 
 @command.command("grant")
 @click.argument("name", metavar="USER")
-@click.option("--database", default="", metavar="NAME", help="Let the user read and write this SQL database.")
+@click.option(
+    "--database",
+    "databases",
+    multiple=True,
+    metavar="NAME",
+    help="Let the user read and write this SQL database. Can be repeated.",
+)
 @click.option("--root", is_flag=True, help="Give the user the role root, which has every permission.")
 @connection_options
-def grant_command(name: str, database: str, root: bool, endpoints: str, tls: ClientTlsOptions) -> None:
-    """Give a user access to an SQL database, or to everything.
+def grant_command(name: str, databases: Sequence[str], root: bool, endpoints: str, tls: ClientTlsOptions) -> None:
+    """Give a user access to SQL databases, or to everything.
 
     A user that does not exist is created without a password.
     """
-    if root == bool(database):
+    databases = list(dict.fromkeys(filter(None, databases)))
+    if root == bool(databases):
         raise click.UsageError("pass either --database NAME or --root")
     if not name:
         raise click.UsageError("USER must not be empty")
-    role = ROOT_NAME if root else SQL_KEY_PREFIX.decode() + database
     with _connect(endpoints, tls) as server:
-        if database:
-            if role not in server.call(rpc.AuthRoleListRequest()).roles:
-                server.call(rpc.AuthRoleAddRequest(name=role))
-            permission = auth_pb2.Permission(permType=READWRITE, key=role.encode())
-            server.call(rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission))
-        _grant_role(server, name, role)
-    click.echo(printable(f"User {name} has the role {role}."))
+        for role in [_create_database_role(server, database) for database in databases] or [ROOT_NAME]:
+            _grant_role(server, name, role)
+            click.echo(printable(f"User {name} has the role {role}."))
+        if databases:
+            _warn_of_missing_databases(server, databases)
 
 
 @command.command("enable")
@@ -141,6 +146,28 @@ def _users(server: ServerConnection) -> list[str]:
 
 def _roles_of(server: ServerConnection, name: str) -> list[str]:
     return list(server.call(rpc.AuthUserGetRequest(name=name)).roles)
+
+
+def _create_database_role(server: ServerConnection, database: str) -> str:
+    """Return the role that may read and write a database, after creating it if needed."""
+    role = SQL_KEY_PREFIX.decode() + database
+    if role not in server.call(rpc.AuthRoleListRequest()).roles:
+        server.call(rpc.AuthRoleAddRequest(name=role))
+    permission = auth_pb2.Permission(permType=READWRITE, key=role.encode())
+    server.call(rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission))
+    return role
+
+
+def _warn_of_missing_databases(server: ServerConnection, names: Sequence[str]) -> None:
+    """A grant may precede its database, so neither a missing one nor a failed check is an error."""
+    try:
+        existing = {database.name for database in server.call(sql_pb2.ListDatabasesRequest()).databases}
+    except ServerCallFailed as error:
+        click.echo(printable(f"Cannot check that the databases exist: {error.cause}"), err=True)
+        return
+    for name in names:
+        if name not in existing:
+            click.echo(printable(f"The database {name} does not exist. Check its name, or create it."), err=True)
 
 
 def _grant_role(server: ServerConnection, name: str, role: str) -> None:
