@@ -15,6 +15,7 @@ from dqlite_py.cli.failures import EXIT_FAILURE, describe_failure, print_error
 from dqlite_py.cli.go_flags import WrongFlag
 from dqlite_py.cli.installer import leaving, operations
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, command_name, parse_install, parse_set
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.installed import installed_settings, is_installed, join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
 from dqlite_py.cli.installer.steps import warn
@@ -277,6 +278,15 @@ def reset(layout: Layout, **options: str | None) -> None:
     help="The token that k3s had at the time of the backup, if it was rotated since.",
 )
 @click.option(
+    "--k3s-token-file",
+    "token_files",
+    multiple=True,
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Read such a token from a file. Can be repeated.",
+)
+@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only check the backup, and stop nothing.")
+@click.option(
     "--bump-revision",
     metavar="N",
     help="Add N to the revision and compact the history, so that watchers relist. This is automatic for Kubernetes.",
@@ -286,7 +296,14 @@ def reset(layout: Layout, **options: str | None) -> None:
 @_TIMEOUT
 @_INSTANCE
 def restore(
-    layout: Layout, path: str | None, point: RecoveryTarget, k3s_token: str, timeout_s: float, **options: str | None
+    layout: Layout,
+    path: str | None,
+    point: RecoveryTarget,
+    *,
+    token_files: Sequence[str],
+    is_dry_run: bool,
+    timeout_s: float,
+    **options: str | None,
 ) -> None:
     """Roll the cluster back to a backup.
 
@@ -311,8 +328,12 @@ def restore(
     identity = options.pop("identity")
     options["restore_identity"] = identity and _existing(identity)
     options["mark_compacted"] = options["bump_revision"] and "true"
-    request = rollback.RollbackRequest(path or "", point, options["restore_identity"] or "", k3s_token)
-    commands.restore_service(layout, _as_flags(options), request, timeout_s)
+    tokens = (options.pop("k3s_token") or "", *(printable(read_text(Path(file)).strip()) for file in token_files))
+    request = rollback.RollbackRequest(path or "", point, options["restore_identity"] or "", tokens)
+    if is_dry_run:
+        commands.check_restore(layout, _as_flags(options), request)
+    else:
+        commands.restore_service(layout, _as_flags(options), request, timeout_s)
 
 
 @command.command()

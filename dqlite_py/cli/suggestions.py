@@ -46,8 +46,10 @@ SUBCOMMAND_ALIASES: Final = {
     "k3s": "kine",
     "ls": "list",
     "rm": "remove",
+    "rollback": "restore",
     "show": "list",
     "transfer": "move",
+    "undo": "history",
     "verify": "status",
 }
 COMMAND_ALIASES: Final = {
@@ -64,6 +66,7 @@ COMMAND_ALIASES: Final = {
     "endpoint": "status --cluster",
     "health": "status --cluster",
     "help": "--help",
+    "history": "snapshot history",
     "install": "service install",
     "join": "server --server URL --token TOKEN",
     "list": "member list",
@@ -73,10 +76,12 @@ COMMAND_ALIASES: Final = {
     "promote": "member promote",
     "remove": "member remove",
     "restore": "snapshot restore",
+    "rollback": "service restore",
     "run": "server",
     "shell": "sql",
     "start": "server",
     "stop": "",
+    "undo": "snapshot history",
     "update": "member update",
     "version": "--version",
     "witness": "server --witness",
@@ -169,6 +174,8 @@ class SuggestingGroup(click.Group):
         remedy = f" Available commands: {', '.join(known)}." if len(known) < MAX_LISTED_COMMANDS else ""
         if suggestion:
             remedy = f" Did you mean `{ctx.command_path} {suggestion}`?"
+        if ctx.parent is None and word == "restore":
+            remedy = f" To roll back an installed cluster, use `{ctx.command_path} service restore`.{remedy}"
         if ctx.parent is None and word in ETCDCTL_COMMANDS:
             remedy = f" Use `etcdctl {word}`, which works with dqlite-py servers."
         raise click.UsageError(f"No such command {word!r}.{remedy}", ctx)

@@ -97,6 +97,11 @@ def test_a_member_name_is_not_blamed_while_no_server_responds(capsys) -> None:
         ("leader transfer", "`dqlite-py leader move`?"),
         ("endpoint health", "`dqlite-py status --cluster`?"),
         ("backup shop", "`dqlite-py snapshot save`?"),
+        ("restore", "`dqlite-py snapshot restore`?"),
+        ("rollback", "`dqlite-py service restore`?"),
+        ("service rollback", "`dqlite-py service restore`?"),
+        ("history", "`dqlite-py snapshot history`?"),
+        ("undo", "`dqlite-py snapshot history`?"),
         ("version", "`dqlite-py --version`?"),
         ("export k3s", "`dqlite-py export kine`?"),
         ("service install --dry-run --snapshot-schedul @daily", "--snapshot-schedule?"),
@@ -105,6 +110,11 @@ def test_a_member_name_is_not_blamed_while_no_server_responds(capsys) -> None:
 def test_an_unknown_word_gets_the_closest_suggestion(arguments: str, meant: str, capsys) -> None:
     assert main(arguments.split()) == 2
     assert capsys.readouterr().err.rstrip().endswith(f"Did you mean {meant}")
+
+
+def test_restore_also_names_the_command_for_an_installed_cluster(capsys) -> None:
+    assert main(["restore"]) == 2
+    assert "`dqlite-py service restore`" in capsys.readouterr().err
 
 
 def test_a_word_without_a_close_match_gets_no_suggestion(capsys) -> None:

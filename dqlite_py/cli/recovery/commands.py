@@ -14,7 +14,7 @@ from dqlite_py.backup import scratch
 from dqlite_py.cli.installer.k3s import unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
 from dqlite_py.cli.installer.steps import say, warn
-from dqlite_py.cli.recovery import member_files, procedures, unit_settings
+from dqlite_py.cli.recovery import decisions, member_files, procedures, unit_settings
 from dqlite_py.cli.recovery.holds import Holds
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.rejoin import RecoveredCluster
@@ -46,6 +46,16 @@ def restore_service(layout: Layout, flags: Sequence[str], request: RollbackReque
         with closing(Rollback(machine, ServerCommand(unit, lock), flags, request)) as rollback:
             procedures.recover(machine, rollback)
     _say_how_to_add_members(machine)
+
+
+def check_restore(layout: Layout, flags: Sequence[str], request: RollbackRequest) -> None:
+    """Run the checks with which ``restore_service`` begins. No unit stops, and only temporary files are written."""
+    with _locked_unit(layout) as (unit, lock):
+        machine = _first_machine(layout, unit, flags, 0.0)
+        with closing(Rollback(machine, ServerCommand(unit, lock), flags, request)) as rollback:
+            rollback.check(decisions.begin(machine.state(), rollback.operation, rollback.request))
+    say("This dry run changed nothing, and did not check the other machines.")
+    say(f"A real run stops this server, and waits until each other member runs: {machine.rejoin_command()}")
 
 
 def rejoin_service(layout: Layout, server: str, timeout_s: float) -> None:

@@ -41,7 +41,7 @@ class RollbackRequest:
     source: str  # an absolute path, a URL, the name of one of the service's snapshots, or "" for its destination
     target: RecoveryTarget
     identity_file: str
-    k3s_token: str
+    k3s_tokens: Sequence[str]
 
 
 class Rollback:
@@ -158,13 +158,13 @@ class Rollback:
         if not secret or k3s_bootstrap.find_secret(keys, [secret]) == secret:
             return snapshot.path
         known = [self._machine.token.text, k3s.stored_secret()] if progress.was_k3s_running else []
-        if old_secret := k3s_bootstrap.find_secret(keys, [self._arguments.k3s_token, *known]):
+        if old_secret := k3s_bootstrap.find_secret(keys, [*self._arguments.k3s_tokens, *known]):
             say("The backup has another token of k3s. Its keys are encrypted again, so the current token stays valid.")
             k3s_bootstrap.copy_with_secret(snapshot, f"{work}/rotated.zip", keys, old_secret, secret)
             return f"{work}/rotated.zip"
         problem = (
             f"k3s cannot read {self._source}, which is from before `k3s token rotate` or from another cluster; pass "
-            "the token of that time with --k3s-token"
+            "the token of that time with --k3s-token or --k3s-token-file"
             if keys
             else f"{self._source} has no data of k3s, which would start as an empty cluster"
         )
