@@ -205,7 +205,7 @@ class LogArchiver:
         self._recoverable_index = listing.tails[-1].last_index if listing.tails and not listing.lacks_base else None
         if listing.lacks_base:
             self._destination.base_snapshot_needed.set()
-        tail = next(filter(self._can_continue, listing.tails), None)
+        tail = next(filter(self._can_continue, self._wanted_tails(listing.tails)), None)
         position = None if tail is None else tail.last_index
         applied = self._replica.applied_index
         if self._standby.update_role(listing.progress, position, applied, now_s) and self._has_written:
@@ -272,6 +272,12 @@ class LogArchiver:
         lacks_base = bool(tails) and timeline.lacks_base_snapshot()
         last_index = confirmed_last_index(timeline)
         return _ArchiveListing(timeline, tails, progress, last_index, lacks_base, inventory.is_forked(cluster_id))
+
+    def _wanted_tails(self, tails: list[ArchiveSegment]) -> list[ArchiveSegment]:
+        """A bounded archive fills no earlier gap, because its own trimming may have made it."""
+        if not self._is_bounded:
+            return tails
+        return [tail for tail in tails[-1:] if not self._has_written or tail.last_index >= self.archived_index]
 
     def _can_continue(self, tail: ArchiveSegment) -> bool:
         if self._builder is not None and self._builder.uploaded_through_index == tail.last_index:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -25,8 +23,8 @@ from harness.products import Dqlite, Options
 from tests.backup.archives import manifest_of, rewind_to, wait_recoverable
 from tests.backup.fake_member import CLUSTER, write_empty_snapshot
 from tests.backup.history_model import damage_file
+from tests.backup.small_disks import free_bytes, leave_free, mounted
 from tests.backup.writing_member import WritingMember, digests_in
-from tests.kit.requirements import MOUNTS, requires
 
 MIB = 1 << 20
 DISK_BYTES = 200 * MIB
@@ -36,22 +34,8 @@ PAGES_PER_MIB = 256
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    requires(MOUNTS)
-    path = tmp_path / "disk"
-    path.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", path], check=True)
-    yield path
-    subprocess.run(["umount", "--lazy", path], check=True)
-
-
-def free_bytes(disk: Path) -> int:
-    return shutil.disk_usage(disk).free
-
-
-def leave_free(disk: Path, size_bytes: int) -> None:
-    """Let another program fill the disk."""
-    (disk / "filler").unlink(missing_ok=True)
-    subprocess.run(["fallocate", "-l", str(max(1, free_bytes(disk) - size_bytes)), disk / "filler"], check=True)
+    with mounted(tmp_path / "disk", DISK_BYTES) as path:
+        yield path
 
 
 class Site:

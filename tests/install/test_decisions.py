@@ -9,9 +9,11 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.installer.checks import check
+from dqlite_py.cli.installer.choices import choose
 from dqlite_py.cli.installer.facts import Cluster, Command, Contact
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import Datastore, bootstrap_key, derived_secret
+from dqlite_py.cli.installer.messages import announce
 from dqlite_py.cli.installer.shared_settings import K3sState, drift
 from dqlite_py.errors import StartRefused
 from tests.install.situations import (
@@ -160,6 +162,32 @@ def test_an_upgrade_keeps_the_address_and_does_not_restart_k3s(command: Command,
 def test_an_upgrade_keeps_the_address_of_a_tunnel_that_is_down(command: Command, words: str) -> None:
     situation = Situation(words, command, "plain", "100.64.0.2", member("--cluster-init"))
     assert situation.decide().choices.settings.address == "100.64.0.2"
+
+
+@pytest.mark.parametrize(
+    ("words", "history"),
+    [
+        ("--cluster-init --snapshot-mirror=s3://b --snapshot-schedule=@daily", "48h"),
+        ("--cluster-init --snapshot-dir=/mnt", "48h"),
+        ("--cluster-init --snapshot-history=0", "0"),
+        ("--cluster-init --snapshot-changes=1m", ""),
+        ("--cluster-init --snapshot-schedule=", ""),
+        ("--cluster-init --snapshot-dir=s3://b", ""),
+        (f"--server=https://10.0.0.1:2379 --token={TOKEN} --snapshot-dir=/mnt", ""),
+    ],
+)
+def test_the_operators_backup_flags_take_precedence_over_the_default_archive(words: str, history: str) -> None:
+    assert choose(Situation(f"--k3s {words}").facts()).settings.saved.value("snapshot-history") == history
+
+
+@pytest.mark.parametrize("words", ["", "--k3s", "--k3s --cluster-init"])
+@pytest.mark.parametrize("history", ["", "--snapshot-history=48h"])
+def test_an_existing_server_keeps_its_archive_or_gets_a_note(words: str, history: str, capsys) -> None:
+    service = member(f"--cluster-init --snapshot-schedule=@daily {history}", has_k3s=True)
+    facts = Situation(words, installed_address="10.0.0.2", service=service).facts()
+    announce(facts, choices := choose(facts))
+    assert [*choices.settings.saved.only("snapshot-history")] == history.split()
+    assert ("service set --snapshot-history" in "".join(capsys.readouterr())) == (not history)
 
 
 def test_an_upgrade_does_not_open_a_listed_peer_port_on_other_addresses() -> None:

@@ -17,10 +17,10 @@ from dqlite_py.pb import sql_pb2 as pb
 from harness import released
 from harness.etcd_client import CHANNEL_OPTIONS
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
-from harness.processes import REPOSITORY, Cluster, ServerProcess, run
+from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually, run
 from harness.products import Options, Product
 from harness.released import COMMITS, PREVIOUS
-from tests.backup.archives import moment_between_writes, wait_archived
+from tests.backup.archives import manifest_of, moment_between_writes, rewind_to, wait_archived, wait_recoverable
 from tests.kit.check import check
 from tests.kit.clients.sql_client import SqlClient
 
@@ -176,6 +176,25 @@ def test_snapshots_and_archived_changes_of_a_release_are_restored(tmp_path: Path
         assert rows_of(member, "past") == rows_then
     with restored(CURRENT_SERVER, rewound) as cluster:
         assert content_of(cluster.start().members[0]) == written
+
+
+def test_compressed_changes_continue_the_archive_of_the_previous_release_which_ignores_them(tmp_path: Path) -> None:
+    folder, rewound = tmp_path / "backup", tmp_path / "rewound.zip"
+    options = Options(extra=("--snapshot-changes=200ms", f"--snapshot-dir={folder}"))
+    with Cluster(released_server(PREVIOUS), 1, options=options) as cluster:
+        (member,) = cluster.start().members
+        member.client.put(b"key", b"of the release")
+        wait_recoverable(member, folder)
+        kill_and_start(cluster, member, CURRENT_SERVER)
+        uncompressed = member.client.put(b"key", b"with the same settings").header.revision
+        wait_archived(member, folder)
+        member.command += ["--snapshot-changes=0", "--snapshot-history=48h", "--snapshot-schedule=@yearly"]
+        member.restart()
+        compressed = member.client.put(b"key", b"compressed").header.revision
+        member.client.compact(compressed)
+        eventually(lambda: rewind_to(folder, rewound).revision == compressed, "the compressed changes")
+    snapshot_command(released.source(PREVIOUS), "rewind", tmp_path / "old.zip", f"--dir={folder}")
+    assert manifest_of(tmp_path / "old.zip").revision == uncompressed
 
 
 @pytest.mark.long

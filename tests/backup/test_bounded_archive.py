@@ -1,0 +1,207 @@
+"""The archive of ``--snapshot-history`` meets the live history, stays within its bound, and yields to writes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from dqlite_py.backup import archive_bound, segments
+from dqlite_py.backup.encryption import NO_IDENTITIES
+from dqlite_py.backup.health import DestinationHealth
+from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.cli.main import main
+from dqlite_py.config import SnapshotConfig
+from dqlite_py.replica.core.free_space import FreeSpaceFloors
+from harness.processes import Cluster, ServerProcess, eventually
+from harness.products import Dqlite, Options
+from tests.backup.archives import rewind_to, segments_in
+from tests.backup.fake_member import NOON_S
+from tests.backup.small_disks import free_bytes, leave_free, mounted
+from tests.backup.writing_member import WritingMember, digests_in
+
+MIB = 1 << 20
+DISK_BYTES = 200 * MIB
+LIMIT_BYTES = DISK_BYTES // 20
+FLOORS = FreeSpaceFloors.for_capacity(DISK_BYTES)
+FLAGS = ("--snapshot-schedule=@yearly", "--snapshot-history=48h")
+
+
+def archive_bytes(place: Path) -> int:
+    return sum(segment.size_bytes for segment in segments_in(place) if segment.is_compressed)
+
+
+class Site:
+    """A fake member with a bounded archive, on virtual time."""
+
+    def __init__(self, place: Path, seed: int = 0, **settings) -> None:
+        self.place, self.member = place, WritingMember(Random(seed), page_count=65)
+        self.config = replace(SnapshotConfig("0 0 1 1 *", directory=str(place), history_s=48 * 3600), **settings)
+
+    def write(self, count: int, *, every_s: float = 10, pages: int = 1, then: Callable = bool) -> DestinationHealth:
+        """Run the member for ``count`` writes, and compact after each. ``then`` is called between them."""
+
+        async def script() -> None:
+            await asyncio.sleep(1)
+            for _ in range(count):
+                self.member.write(pages)
+                self.member.revision = self.member.compact_revision = self.member.applied_index
+                await asyncio.sleep(every_s)
+                then()
+
+        return self.member.run(self.config, count * every_s + 15, script)
+
+    def assert_recoverable(self, scratch: Path) -> None:
+        assert digests_in(rewind_to(self.place, scratch / "out.zip")) == self.member.digests()
+
+
+def test_a_snapshot_is_saved_at_once_and_compacted_changes_do_not_wait_for_the_interval(tmp_path: Path) -> None:
+    site = Site(tmp_path / "backup", mirror=str(tmp_path / "mirror"))
+    health = site.write(3, then=lambda: site.assert_recoverable(tmp_path))
+    assert (len(site.member.saved), int(health.archive_start_unix_s)) == (1, NOON_S)
+    assert not list((tmp_path / "mirror").iterdir())
+
+
+def test_changes_that_the_live_history_has_share_one_file(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+
+    async def script() -> None:
+        for _ in range(25):
+            await asyncio.sleep(10)
+            site.member.write()
+            site.member.revision += 1
+
+    site.member.run(site.config, 310, script)
+    (segment,) = segments_in(tmp_path)
+    assert len(segments.read_segment(str(tmp_path), segment, NO_IDENTITIES)) == 25
+
+
+def test_changes_expire_by_age_without_any_scheduled_snapshot(tmp_path: Path) -> None:
+    site = Site(tmp_path / "backup", history_s=200)
+
+    def check() -> None:
+        now_s = site.member.now_s()
+        reach_s = now_s - site.member.health.destinations[0].archive_start_unix_s
+        assert min(200, now_s - NOON_S - 1) <= reach_s <= 380
+
+    site.write(40, every_s=20, then=check)
+    assert len(list(site.place.glob("*.zip"))) <= 4
+    site.assert_recoverable(tmp_path)
+
+
+def test_the_bound_spares_the_archive_of_snapshot_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 20_000)
+    site = Site(tmp_path / "backup", archive_interval_s=5)
+    site.write(10)
+    assert archive_bytes(site.place) == 0
+    before, site.config = set(site.place.iterdir()), replace(site.config, archive_interval_s=0)
+    site.write(15)
+    assert before <= set(site.place.iterdir())
+    assert 0 < archive_bytes(site.place) <= 20_000
+    site.assert_recoverable(tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
+def test_random_shortages_and_gaps_keep_the_bound_and_the_space_for_writes(tmp_path: Path, seed: int) -> None:
+    random = Random(seed)
+    with mounted(tmp_path / "disk", DISK_BYTES) as disk:
+        site = Site(disk / "backup", seed)
+        site.member.data_dir = str(disk)
+        for free_mib in (150, *random.choices((26, 40, 58, 63, 64, 66, 70, 150), k=5 if seed else 2)):
+            leave_free(disk, free_mib * MIB)
+
+            def check(floor_bytes: int = min(free_mib * MIB, FLOORS.temporary_bytes)) -> None:
+                assert archive_bytes(site.place) <= LIMIT_BYTES
+                assert free_bytes(disk) >= floor_bytes
+
+            site.write(random.randint(20, 60), pages=random.choice((8, 64, 64)), then=check)
+            assert 1 <= len(list(site.place.glob("*.zip"))) <= 7
+            site.member.elect()
+            if random.random() < 0.3:  # as after a Raft snapshot
+                site.member.compacted_index = site.member.applied_index
+        (disk / "filler").unlink()
+        health = site.write(3)
+        assert (health.archive_error, health.snapshot_error, health.retention_error) == ("", "", "")
+        site.assert_recoverable(tmp_path)
+
+
+# --- real servers ---------------------------------------------------------------------------------
+def place_of(member: ServerProcess) -> Path:
+    return member.address.directory / "data-snapshots"
+
+
+def assert_each_archive_reaches_a_compaction(cluster: Cluster, scratch: Path) -> None:
+    client = cluster.wait_leader().client
+    revision, status = client.put(b"last", b"").header.revision, client.status()
+    client.compact(revision)
+    for member in cluster.members:
+        lister = BackupLister(str(place_of(member)))
+
+        def is_archived(lister: BackupLister = lister) -> bool:
+            return lister.list().timeline(status.header.cluster_id).recoverable_index() >= status.raftAppliedIndex
+
+        eventually(is_archived, f"the archive of {member.name}", 120.0, 0.5)
+    for member in cluster.members:
+        member.kill()  # it may be about to trim its archive
+        assert rewind_to(place_of(member), scratch / "out.zip").revision == revision
+
+
+@pytest.mark.process
+def test_a_server_that_joined_later_has_its_own_archive_after_a_change_of_leader(tmp_path: Path, capsys) -> None:
+    trimming = ("--snapshot-count=10", "--snapshot-catchup-entries=1")
+    with Cluster(Dqlite(), 2, options=Options(extra=(*FLAGS, *trimming))) as cluster:
+        first, second = cluster.members
+        first.start()
+        for _ in range(50):
+            first.client.put(b"early", b"")
+        second.start()
+        cluster.wait_voters()
+        cluster.move_leader_to(second)
+
+        def status(*words: str) -> str:
+            main(["status", "--cluster", f"--endpoints={second.address.client}", *words])
+            return capsys.readouterr().out
+
+        eventually(
+            lambda: all(row["backups"][0]["archive_start_unix_s"] for row in json.loads(status("-ojson"))), "the bases"
+        )
+        assert " on n2" in status()
+        assert_each_archive_reaches_a_compaction(cluster, tmp_path)
+
+
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(2))
+def test_a_busy_server_on_a_nearly_full_disk_keeps_the_bound_and_refuses_no_write(tmp_path: Path, seed: int) -> None:
+    """The load has ten times the writes of an idle k3s, with values that are large enough to reach the bound."""
+    random, options = Random(seed), Options(heartbeat_ms=300, election_ms=3000, extra=FLAGS)
+    with (
+        mounted(tmp_path / "n1", DISK_BYTES) as disk,
+        Cluster(Dqlite(), 3, options=options, directory=tmp_path) as cluster,
+    ):
+        small, trims = cluster.start().members[0], 0
+        for free_mib in (0, 0, 0, *random.sample((55, 65, 75, 85, 95), 5)):
+            if free_mib:
+                leave_free(disk, free_mib * MIB)
+            began_s = time.monotonic()
+            for number in range(1, 301):
+                revision = small.client.put(b"lease/%d" % (number % 10), random.randbytes(16_000)).header.revision
+                if number % 100 == 0:
+                    small.client.compact(revision - 50)
+                assert archive_bytes(place_of(small)) <= LIMIT_BYTES
+                time.sleep(max(0, began_s + number / 26.5 - time.monotonic()))
+            trims += small.log().count(b"archive trimmed")
+            random.choice(cluster.members).restart()
+            cluster.wait_voters()
+            cluster.move_leader_to(random.choice(cluster.members))
+        assert trims
+        (disk / "filler").unlink()
+        assert_each_archive_reaches_a_compaction(cluster, tmp_path)
