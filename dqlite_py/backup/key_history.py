@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, MutableSequence
-from contextlib import closing, contextmanager
-from typing import cast
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Final, NamedTuple, cast
 
 import apsw
 
 from dqlite_py.backup import rewind, scratch, storage
-from dqlite_py.backup.inventory import ListedSnapshot
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot
+from dqlite_py.backup.merged_history import Version
+from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused, ignore_progress, open_immutable
+from dqlite_py.backup.segments import ArchivedEntry
+from dqlite_py.backup.snapshot_file import (
+    SnapshotOrigin,
+    SnapshotRefused,
+    ignore_progress,
+    open_immutable,
+    read_summary,
+)
+from dqlite_py.backup.snapshot_names import SnapshotName
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.backup.timeline_reader import TimelineReader
 from dqlite_py.kv import store
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.replica.contract import SqlConnection
 
+_MAX_STAGE_COMMITS: Final = 20_000
+_MIN_SNAPSHOT_BYTES: Final = 512
 _NO_SCRATCH_SPACE = "cannot write temporary files (TMPDIR selects their directory)"
 
 
@@ -47,33 +59,71 @@ def open_keyspace(source: RestoreSource) -> Iterator[tuple[RevisionView, Snapsho
                 yield view, snapshot.manifest.origin
 
 
-def replay_history(
-    reader: TimelineReader, base: ListedSnapshot, last_index: int, revisions: MutableSequence[int]
-) -> Iterator[tuple[RevisionView, bool]]:
-    """Replay the archive from ``base`` to ``last_index`` or to a gap, and yield states of the keyspace.
+class Stage(NamedTuple):
+    """A state that a replay has reached."""
 
-    The states are those before each compaction, and the last one, so their histories contain every change.
-    Each comes with whether it is the last, and is valid until the next is requested. ``revisions`` receives
-    the revisions at which entries end. For an unusable snapshot,
-    ``reader`` records a failure and nothing is yielded.
+    view: RevisionView
+    log_index: int
+    commits: list[tuple[int, float | None]]  # for ``RevisionTimes.add_commits``, since the previous stage
+
+
+def replay_history(reader: TimelineReader, base: ListedSnapshot) -> Iterator[Stage]:
+    """Replay the archive from ``base`` to its end or to a gap, and yield states of the keyspace.
+
+    The histories of these states together contain every change. Each is valid until the next is requested. If the
+    snapshot is unusable or the archive does not fit it, ``reader`` records a failure and the replay ends.
     """
     with storage.translate_os_errors(_NO_SCRATCH_SPACE), scratch.temporary_directory() as directory:
         state = rewind.replay_from_snapshot(reader, base, base.origin.index, None, directory, ignore_progress)
         if state is None:
             return
-        path, compact_revision = state.sources[0].path, store.NEVER_COMPACTED
-        revisions.append(state.revision)
-        with closing(reader.read_log_entries(base.origin.first_replay_index, last_index)) as changes:
-            for change in changes:
-                metadata = state.keyspace_metadata(change)
-                if metadata is not None and metadata.compact_revision > compact_revision:
-                    compact_revision = metadata.compact_revision
-                    with _open_view(path) as view:
-                        yield view, False
-                state.apply(change)
-                revisions.append(state.revision)
-        with _open_view(path) as view:
-            yield view, True
+        commits: list[tuple[int, float | None]] = []
+        with closing(reader.read_log_entries(base.origin.first_replay_index, reader.timeline.last_index)) as changes:
+            try:
+                for _ in _replay_in_stages(state, changes, commits):
+                    with _open_view(state.sources[0].path) as view:
+                        yield Stage(view, state.origin.index, commits)
+                    commits[:] = [(state.revision, None)]
+            except SnapshotRefused as error:
+                reader.skip_unusable_file(base, error)
+
+
+def _replay_in_stages(
+    state: LogReplayer, changes: Iterable[ArchivedEntry], commits: list[tuple[int, float | None]]
+) -> Iterator[None]:
+    """Pause at the start, before each compaction of revisions that are newer than the last pause, and at the end."""
+    paused_revision = state.revision
+    yield
+    for change in changes:
+        if metadata := state.keyspace_metadata(change):
+            if metadata.compact_revision > paused_revision or len(commits) >= _MAX_STAGE_COMMITS:
+                paused_revision = state.revision
+                yield
+            commits.append((metadata.revision, change.unix_s))
+        state.apply(change)
+    yield
+
+
+def read_versions(
+    view: RevisionView, is_wanted: Callable[[bytes], bool], last_revision: int, after_revision: int
+) -> Iterator[Version]:
+    """Yield the stored versions of the wanted keys in a range of revisions, the oldest first."""
+    rows = view.session.execute(
+        "SELECT key, id, iif(version, create_revision, 0), lease, value FROM revisions WHERE id >= ? AND id < ?",
+        tuple(map(store.first_row_id_after_revision, (after_revision, last_revision))),
+    )
+    for key, row_id, created, lease, value in rows:
+        if is_wanted(key):
+            yield Version(key, row_id >> store.MAIN_REVISION_SHIFT, created, lease, value or b"", view.compact_revision)
+
+
+def named_snapshots(inventory: BackupInventory) -> Iterator[ListedSnapshot]:
+    """Yield the snapshots whose file names the user has chosen. They are recognized by their content."""
+    for name, size_bytes in inventory.other_files:
+        if size_bytes >= _MIN_SNAPSHOT_BYTES and not name.startswith("."):
+            path = os.path.join(inventory.location, name)
+            with suppress(SnapshotRefused):  # the directory may have any other files
+                yield ListedSnapshot(SnapshotName(path, name, 0, size_bytes), read_summary(path))
 
 
 @contextmanager

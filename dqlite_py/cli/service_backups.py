@@ -80,12 +80,16 @@ def find_backups(directory: str) -> str:
     return _use_destination(service)
 
 
-def find_all_backups(directory: str) -> list[str]:
-    """Like ``find_backups``, but snapshots in the working directory follow the service's instead of hiding them."""
+def find_all_backups(directory: str, *, by_content: bool = False) -> list[str]:
+    """Like ``find_backups``, but snapshots in the working directory follow the service's instead of hiding them.
+
+    A caller that recognizes snapshots ``by_content`` gets the working directory whatever its files are named.
+    """
     service = service_backups() if _is_default_directory() else None
     if service is None:
         return [with_credentials(directory)]
-    return [_use_destination(service), *([os.path.abspath(directory)] if _has_snapshots(directory) else [])]
+    is_searched = os.access(directory, os.R_OK) if by_content else _has_snapshots(directory)
+    return list(dict.fromkeys([_use_destination(service), *([os.path.abspath(directory)] if is_searched else [])]))
 
 
 def _use_destination(service: ServiceBackups) -> str:

@@ -33,6 +33,7 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.service_backups import find_backups, find_snapshot, keep_directory, with_credentials
+from dqlite_py.cli.snapshot_history import history_command
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -66,6 +67,7 @@ def command() -> None:
     """
 
 
+command.add_command(history_command)
 command.add_command(restore_command)
 
 

@@ -9,12 +9,13 @@ from typing import Any
 
 import click
 
-from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
+from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from dqlite_py.config.declaration import ENV_PREFIX
 from dqlite_py.config.misspellings import Misspelling, misspelled_variables
 from dqlite_py.system.escaping import printable
 
+IDENTITY_FILES_KEY = "dqlite_py.identity_files"  # in the metadata of click's context
 DIRECTORY_OPTION = click.option(
     "--dir",
     "directory",
@@ -43,7 +44,7 @@ IDENTITY_OPTION = click.option(
     envvar="DQLITE_PY_SNAPSHOT_IDENTITY",
     type=click.Path(),
     metavar="FILE",
-    callback=lambda _context, _parameter, paths: load_identities(paths),
+    callback=lambda context, _parameter, paths: _identities(context, paths),
     help="File with the age private key for encrypted backups. Can be repeated.",
 )
 RECIPIENT_OPTION = click.option(
@@ -83,6 +84,11 @@ def recovery_target_options(function: Callable[..., None]) -> Callable[..., None
         function(point=RecoveryTarget(until, revision, timeline), **others)
 
     return _UNTIL_OPTION(_REVISION_OPTION(TIMELINE_OPTION(with_point)))
+
+
+def _identities(context: click.Context, paths: Sequence[str]) -> AgeIdentities:
+    context.meta[IDENTITY_FILES_KEY] = paths
+    return load_identities(paths)
 
 
 def _directory(directory: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -11,6 +11,7 @@ from dqlite_py.backup.restore import MAX_REVISION_BUMP, RestoreSource, RevisionB
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.endpoints import (
     ClientTlsOptions,
+    ServerTarget,
     connection_options,
     parse_endpoints,
 )
@@ -28,8 +29,26 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
+_OPTIONS_BY_JOB: Final = {
+    "Keys and Kubernetes objects": KeyRestoreOptions._fields,
+    "One SQL database": ("database", "target"),
+    "A new cluster": ("data_dir", "name", "peer_urls", "token", "token_file", "bump_revision", "mark_compacted"),
+    "Source": ("until", "revision", "timeline", "identities", "directory"),
+    "Connection": ("endpoints", "insecure_skip_tls_verify", "user", "cacert", "cert", "key"),
+}
 
-@click.command("restore")
+
+class _RestoreCommand(click.Command):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the options by job."""
+        records = {one.name: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        sections = {job: [records.pop(name) for name in names] for job, names in _OPTIONS_BY_JOB.items()}
+        for title, rows in (sections | {"Options": list(records.values())}).items():
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+
+@click.command("restore", cls=_RestoreCommand)
 @click.argument("path", metavar="[SOURCE]", default="")
 @key_restore_options
 @click.option(
@@ -84,19 +103,21 @@ def restore_command(
     keys: KeyRestoreOptions | None,
     **options: Any,
 ) -> None:
-    """Restore deleted keys, one SQL database, or a whole cluster.
+    """Restore deleted keys, one SQL database, or a new cluster's data.
+
+    To roll back the whole cluster of an installed service, run `dqlite-py service restore` instead.
 
     SOURCE is a snapshot file, the name of a snapshot in --dir, a backup directory, or
     s3://BUCKET/PREFIX. From a directory or bucket, the newest undamaged state is restored unless
     --until or --revision selects an earlier one.
 
     With --namespace, --object or --prefix, the command puts keys back into the running cluster. By
-    default it takes the newest state from before their deletion, from the cluster's history or else
-    from its backups. The content of volumes is not restored. See docs/restore-keys.md.
+    default it undoes their latest deletions, from the cluster's history and its backups.
+    `dqlite-py snapshot history` lists earlier ones. The content of volumes is not restored. See docs/restore-keys.md.
 
     With --database, the command atomically replaces that SQL database in the running cluster at
     --endpoints. With --data-dir, it needs no server and creates the data directory of a new
-    cluster's first member. To roll an existing cluster back, see docs/disaster-recovery.md.
+    cluster's first member. See docs/disaster-recovery.md.
 
     \b
     Examples:
@@ -106,15 +127,14 @@ def restore_command(
       dqlite-py snapshot restore backup.zip --data-dir n1.dqlite --name n1
     """
     if keys is not None:
-        from dqlite_py.cli.key_restore.command import restore_keys  # the other snapshot commands do not need it
-
         backup = RestoreSource(path and find_snapshot(path, directory), point, options["identities"], warn)
-        restore_keys(keys, backup, directory, parse_endpoints(endpoints, tls))
+        _restore_keys(keys, backup, directory, parse_endpoints(endpoints, tls))
         return
     if bool(data_dir) == bool(database):
         raise click.UsageError(
             "pass --data-dir DIR to create a new cluster, or --database NAME, --namespace NAME, --object KIND/NAME "
-            "or --prefix PREFIX to restore into the running cluster"
+            "or --prefix PREFIX to restore into the running cluster. To roll back the whole cluster of an installed "
+            "service, run `dqlite-py service restore`"
         )
     if not path:
         raise click.MissingParameter(param_hint="'SOURCE'", param_type="argument")
@@ -131,6 +151,15 @@ def restore_command(
     if target:
         raise click.UsageError("--as applies only with --database")
     _restore_cluster(backup, data_dir, RevisionBump(bump_revision, mark_compacted), options)
+
+
+def _restore_keys(keys: KeyRestoreOptions, backup: RestoreSource, directory: str, targets: list[ServerTarget]) -> None:
+    # The other snapshot commands do not need these modules.
+    from dqlite_py.cli.key_restore.command import restore_keys
+    from dqlite_py.cli.key_restore.past import open_past
+
+    with open_past(keys, backup, directory, targets) as past:
+        restore_keys(past)
 
 
 def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBump, founder: dict[str, str]) -> None:

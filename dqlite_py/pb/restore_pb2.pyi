@@ -30,6 +30,7 @@ class ReadHistoryRequest(_message.Message):
     ALL_VERSIONS_FIELD_NUMBER: _builtins.int
     NEWEST_ONLY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    COMMITS_FROM_LOG_INDEX_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
     """As in a RangeRequest."""
@@ -43,6 +44,8 @@ class ReadHistoryRequest(_message.Message):
     """Of the existing keys in each page, return only the one that was written last. Overrides `all_versions`."""
     position: _builtins.int
     """The value of `next_position` in the previous page."""
+    commits_from_log_index: _builtins.int
+    """Unless this is 0, also return one page of `commits`, from this index of the Raft log on."""
     def __init__(
         self,
         *,
@@ -53,10 +56,11 @@ class ReadHistoryRequest(_message.Message):
         all_versions: _builtins.bool = ...,
         newest_only: _builtins.bool = ...,
         position: _builtins.int = ...,
+        commits_from_log_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_versions", b"all_versions", "key", b"key", "newest_only", b"newest_only", "position", b"position", "range_end", b"range_end", "revision", b"revision", "substring", b"substring"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_versions", b"all_versions", "commits_from_log_index", b"commits_from_log_index", "key", b"key", "newest_only", b"newest_only", "position", b"position", "range_end", b"range_end", "revision", b"revision", "substring", b"substring"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -73,18 +77,26 @@ class ReadHistoryResponse(_message.Message):
     COMPACT_REVISION_FIELD_NUMBER: _builtins.int
     MIN_AGE_S_FIELD_NUMBER: _builtins.int
     MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    NEXT_LOG_INDEX_FIELD_NUMBER: _builtins.int
     next_key: _builtins.bytes
     """The `key` and `position` of the next page. The key is empty after the last page."""
     next_position: _builtins.int
     current_revision: _builtins.int
     compact_revision: _builtins.int
     min_age_s: _builtins.float
-    """A lower bound for the time since the requested revision was the current one."""
+    """Always 0, which release 0.5.0 reads as a lower bound for the age of the requested revision."""
     max_request_bytes: _builtins.int
     """The server's --max-request-bytes."""
+    next_log_index: _builtins.int
+    """The `commits_from_log_index` of the next page, or 0 after the last."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.KeyValue]:
         """Ordered by key and revision. A deletion has version 0."""
+
+    @_builtins.property
+    def commits(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommitTime]:
+        """Consecutive commits. An empty one stands for entries that the log no longer has."""
 
     def __init__(
         self,
@@ -96,14 +108,40 @@ class ReadHistoryResponse(_message.Message):
         compact_revision: _builtins.int = ...,
         min_age_s: _builtins.float = ...,
         max_request_bytes: _builtins.int = ...,
+        commits: _abc.Iterable[Global___CommitTime] | None = ...,
+        next_log_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "current_revision", b"current_revision", "max_request_bytes", b"max_request_bytes", "min_age_s", b"min_age_s", "next_key", b"next_key", "next_position", b"next_position", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "compact_revision", b"compact_revision", "current_revision", b"current_revision", "max_request_bytes", b"max_request_bytes", "min_age_s", b"min_age_s", "next_key", b"next_key", "next_log_index", b"next_log_index", "next_position", b"next_position", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadHistoryResponse: _TypeAlias = ReadHistoryResponse  # noqa: Y015
+
+@_typing.final
+class CommitTime(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    UNIX_S_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """The current revision after the commit."""
+    unix_s: _builtins.float
+    """0 if the members' clocks did not agree."""
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        unix_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "unix_s", b"unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommitTime: _TypeAlias = CommitTime  # noqa: Y015
 
 @_typing.final
 class RestoreKeysRequest(_message.Message):

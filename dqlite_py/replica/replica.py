@@ -18,7 +18,7 @@ from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.contract import DatabaseCopy, Member, ReplicaStatus, SqlConnection
 from dqlite_py.replica.copy.export import AllDatabasesCopy
-from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
 from dqlite_py.replica.network.extension_match import find_binding_mismatches, find_mismatches
 from dqlite_py.replica.stats import ReplicaStats
@@ -421,6 +421,12 @@ class Replica:
         """
         with self._components.tasks.stop_on_fatal():
             return await self._components.exporter.retry_after_repair(self._components.exporter.copy_all)
+
+    @property
+    def primary_database_id(self) -> int:
+        """The id by which log entries refer to the primary database; 0 until it exists."""
+        databases = self._components.catalog_history.latest.catalog.databases
+        return next((one.creation_index for one in databases if one.name == PRIMARY_DATABASE), 0)
 
     def applied_entries_after(self, index: int, max_bytes: int) -> Sequence[Entry]:
         """Return the applied log entries after ``index``, up to ``max_bytes`` in total.

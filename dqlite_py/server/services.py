@@ -56,6 +56,7 @@ from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
+from dqlite_py.server.commit_times import add_commit_times
 from dqlite_py.server.rival_watch import RivalWatch
 from dqlite_py.server.startup import MemberStartupResult
 from dqlite_py.sql.data_age import DataAge
@@ -169,7 +170,9 @@ class ServerServices:
         self.kv_service = keys = KvService(
             replica, machine, max_request_bytes=limits.max_request_bytes, max_txn_ops=limits.max_txn_ops, quota=quota
         )
-        restores = KeyRestoreService(replica, machine, quota, limits.max_request_bytes, self._world.clock.now_s)
+        restores = KeyRestoreService(
+            replica, machine, quota, limits.max_request_bytes, partial(add_commit_times, replica)
+        )
         kv_maintenance = KeyspaceMaintenance(replica, machine, cluster_version=CLUSTER_VERSION)
         self._routes += [
             *kv.routes(keys, self._headers),
@@ -187,7 +190,6 @@ class ServerServices:
             compactor.Compactor(replica, machine).run,
             AutoShrinker(replica, machine, self._world.clock.now_s).run,
             self._corruption.run,
-            restores.run,
             *self._auto_compaction(),
         ]
 

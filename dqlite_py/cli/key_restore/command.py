@@ -1,108 +1,188 @@
-"""The restore of keys as a command: its connections, its report and its exit code."""
+"""The restore of keys as a command. It restores one state, or undoes the changes of a period."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, closing
-from functools import partial
-from pathlib import Path
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import click
 
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.cli.endpoints import CallRefused, ServerTarget
-from dqlite_py.cli.installer.flags import read_text
-from dqlite_py.cli.installer.k3s import read_k3s, secret_of
-from dqlite_py.cli.key_restore.connection import ClusterConnection
+from dqlite_py.backup.merged_history import Span
+from dqlite_py.cli.key_restore.change_log import ChangeLog
+from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.encryption import Keyring
-from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions
+from dqlite_py.cli.key_restore.keyspace import RestoreRefused
+from dqlite_py.cli.key_restore.past import Past
+from dqlite_py.cli.key_restore.periods import ALWAYS, describe_time, period_between, period_options, time_of
+from dqlite_py.cli.key_restore.report import Report, describe_change_time, label_of, say, warn_of_gaps
 from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.cli.key_restore.sources import SourceFinder
-from dqlite_py.cli.key_restore.steps import Action, Step
-from dqlite_py.cli.key_restore.volumes import volume_warnings
-from dqlite_py.cli.service_backups import find_all_backups
-from dqlite_py.errors import DqliteError
-from dqlite_py.kubernetes import CLAIMS, VOLUMES, prefix_of
-from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.formatting import format_count
+from dqlite_py.cli.key_restore.sources import Source, find_state
+from dqlite_py.cli.key_restore.undo import Undo, deleted_along, find_undo, span_of
+from dqlite_py.kubernetes import DEFINITIONS, ObjectKey, prefix_of
+from dqlite_py.pb.kv_pb2 import KeyValue
 from dqlite_py.system.escaping import printable
 
-_VOLUME_PREFIXES: Final = (prefix_of(CLAIMS), prefix_of(VOLUMES))
-_EVENTS_PREFIX: Final = prefix_of("events")
+_OFFERED_VERSIONS: Final = 5
 
 
-def restore_keys(
-    options: KeyRestoreOptions, backup: RestoreSource, directory: str, targets: Sequence[ServerTarget]
-) -> None:
-    """Restore keys, and print a line for each. ``backup`` has no path if the user named no source.
+@dataclass(frozen=True, slots=True)
+class _Chosen:
+    """The selections, each with the keyspace that has its versions."""
+
+    parts: Sequence[tuple[Selection, Keyring]]
+
+    @property
+    def has_roots(self) -> bool:
+        return any(one.kind for one, _ in self.parts)
+
+    def names(self, key: ObjectKey) -> bool:
+        return any(one.names(key) for one, _ in self.parts)
+
+    def read(self, _source: Keyring) -> Iterator[KeyValue]:
+        versions = (version for one, keyspace in self.parts for version in one.read(keyspace))
+        # Objects can share dependents. Prefixes do not overlap, and may not fit in memory.
+        return iter({one.key: one for one in versions}.values()) if self.has_roots else versions
+
+    def __str__(self) -> str:
+        return ", ".join(str(one) for one, _ in self.parts)
+
+
+def restore_keys(past: Past) -> None:
+    """Restore keys, and print a line for each.
 
     Raises SnapshotRefused, CallRefused or RestoreRefused, also if only some keys were refused.
     """
-    selection, tokens = Selection.from_options(options), _k3s_tokens(options.token_files)
-    with closing(ClusterConnection(targets)) as connection, ExitStack() as files:
-        cluster_id = connection.call(rpc_pb2.StatusRequest()).header.cluster_id
-        cluster = Keyspace(connection.call, "the cluster's history")
-        cluster.status()  # an old server or a missing role is reported before any backup is read
-        for warning in volume_warnings([selection], Keyring(cluster, tokens)):
-            _say(warning)
-        finder = SourceFinder(selection, cluster, cluster_id, tokens, files, _say)
-        source = finder.find(backup, partial(find_all_backups, directory))
-        click.echo(printable(f"Source: {source}, {source.describe_age()}"))
-        if source.earlier_revision:
-            _say(f"For the state before an earlier deletion, pass --revision {source.earlier_revision}.")
-        # Without a target, any further deletion would make a repeated command choose a half-restored state.
-        has_target = backup.target and (backup.target.unix_s is not None or backup.target.revision)
-        repetition = "the command" if has_target else f"the command with --revision {source.keyspace.revision}"
-        old = Keyring(source.keyspace, tokens)
-        restorer = Restorer(
-            selection, old, cluster, connection.call, tokens, options, source_name=str(source), repetition=repetition
+    has_target = past.target.unix_s is not None or past.target.revision
+    if not (has_target or (past.snapshot and not past.options.has_period)):
+        _undo(past)
+        return
+    source = find_state(past)
+    state = Keyring(source.keyspace, past.tokens)
+    selections = [
+        one.with_aliases((each.key, each.value) for each in source.keyspace.scan(prefix_of(DEFINITIONS)))
+        for one in past.selections
+    ]
+    present = [one for one in selections if one.exists(state)]
+    if not (present or has_target):
+        _undo(past)
+        return
+    if present:
+        _restore_state(past, source, present, selections if not has_target else ())
+    if absent := _unserved(selections, present):
+        problem = "is missing or already terminating" if absent[0].kind else "has no keys"
+        raise RestoreRefused(reason=f"{absent[0]} {problem} at {source}. Check the name, or use another source")
+
+
+def _restore_state(past: Past, source: Source, present: Sequence[Selection], searched: Sequence[Selection]) -> None:
+    """Restore one state. A snapshot may be from after the accident, so name what it lacks of ``searched``."""
+    log = past.read_changes(to_present=False)[0] if searched else None
+    click.echo(printable(f"Source: {source}, {source.age}"))
+    state, report = Keyring(source.keyspace, past.tokens), Report(past.options)
+    _execute(past, _Chosen([(one, state) for one in present]), state, str(source), "the command", report)
+    for selection in searched:
+        assert log is not None
+        missing = (one for one in log.missing() if selection.matches(one.key) and not past.cluster.get(one.key))
+        report.list_missing(log, missing, [selection])
+    report.finish()
+
+
+def _undo(past: Past) -> None:
+    options, report = past.options, Report(past.options)
+    # The deletion that a snapshot file is asked for precedes it.
+    log, loader = past.read_changes(to_present=options.has_period)
+    period = period_between(options.since, options.before, log.times) if options.has_period else None
+    found = {one: find_undo(log, one, period, replace=options.replace) for one in map(log.resolve, past.selections)}
+    undos = [one for one in found.values() if one]
+    absent = _unserved(list(found), [one.selection for one in undos])
+    if absent or any(one.is_uncertain for one in undos) or (period and period.first <= log.known.first):
+        loader.require_only_damage()
+    if undos:
+        _require_dates(past, log, undos)
+        _execute_undos(past, log, undos, report)
+    for selection, undo in found.items():
+        missing = (one for one in log.missing() if selection.matches(one.key))
+        outside = (one for one in missing if not (undo and _is_undone(undo, one.key, one.first)))
+        report.list_missing(log, outside, [selection])
+    for undo in undos:
+        report.list_missing(log, deleted_along(log, undo))
+    for selection in absent:
+        _offer_versions(log, selection, period or ALWAYS)
+    if undos:
+        report.finish()
+    if absent:
+        raise _nothing_found(log, absent, has_period=options.has_period)
+
+
+def _is_undone(undo: Undo, key: bytes, deleted_revision: int) -> bool:
+    return undo.period.first <= deleted_revision <= undo.period.last or bool(undo.versions.keyspace.get(key))
+
+
+def _unserved(selections: Sequence[Selection], served: Sequence[Selection]) -> list[Selection]:
+    """Return the selections that had no effect. With several namespaces, an object need not be in each."""
+    names = {(one.prefix, one.kind, one.name) for one in served}
+    return [one for one in selections if (one.prefix, one.kind, one.name) not in names]
+
+
+def _require_dates(past: Past, log: ChangeLog, undos: Sequence[Undo]) -> None:
+    first, since = min(one.first for one in undos), past.options.since
+    if since and since.unix_s is not None and log.times.of(first.first).earliest_unix_s is None:
+        raise RestoreRefused(
+            reason=f"cannot tell whether {label_of(log, first)} was changed in the period, because no time is known "
+            f"for revision {first.first}. Pass a revision to --since; `{CommandLines().history(past.selections)}` "
+            "lists them"
         )
-        _report(restorer.run(), options, repetition)
 
 
-def _k3s_tokens(files: Iterable[str]) -> list[str]:
-    tokens = [secret_of(read_text(Path(file))) for file in files]
-    try:
-        tokens.append(read_k3s().stored_secret())
-    except (OSError, DqliteError) as error:
-        _say(f"Cannot read the token of this machine's k3s, which is needed to re-encrypt Secrets: {error}")
-    return [token for token in tokens if token and token.isprintable()]
+def _execute_undos(past: Past, log: ChangeLog, undos: Sequence[Undo], report: Report) -> None:
+    click.echo(printable(f"Source: {log.name}"))
+    for one in undos:
+        what = "the changes" if past.options.has_period else "the latest deletions"
+        when, words = describe_time(time_of(one.changed, log.times)), " ".join(period_options(one.period))
+        click.echo(printable(f"Period: {what} of {one.selection}, {when} ({words})"))
+    changed = Span(min(one.changed.first for one in undos), max(one.changed.last for one in undos))
+    if any(one.is_uncertain for one in undos):
+        warn_of_gaps(log, changed)
+    # Without a period, any further deletion would make a repeated command choose another one.
+    whole = Span(changed.first, max(one.period.last for one in undos))
+    repetition = f"the command with {' '.join(period_options(whole))}"
+    if not past.options.has_period and undos[1:]:
+        repetition = "the command for each selection, with the options in its line 'Period'"
+    name = f"the versions before revisions {whole.first} to {whole.last} in {log.name}"
+    _execute(
+        past, _Chosen([(one.selection, one.versions) for one in undos]), log.context(changed), name, repetition, report
+    )
 
 
-def _report(commits: Iterable[list[Step]], options: KeyRestoreOptions, repetition: str) -> None:
-    counts, has_volumes, events = Counter[Action](), options.prefix is None, 0
-    try:
-        for steps in commits:
-            counts.update(step.action for step in steps)
-            has_volumes |= any(step.key.startswith(_VOLUME_PREFIXES) for step in steps)
-            listed = [one for one in steps if one.action is not Action.SKIP or not one.key.startswith(_EVENTS_PREFIX)]
-            events += len(steps) - len(listed)
-            click.echo("".join(_line(step, options) for step in listed), nl=False)
-            if not options.dry_run and any(step.writes for step in steps):
-                _say(f"Committed keys: {format_count(counts[Action.RESTORE] + counts[Action.REPLACE])}")
-    except (DqliteError, CallRefused, KeyboardInterrupt):
-        if counts and not options.dry_run:
-            _say(f"The restore is incomplete. Repeat {repetition} to finish it.")
-        raise
-    if events:
-        click.echo(_line(Step(b"", f"events ({events})", Action.SKIP, ["they are temporary"]), options), nl=False)
-    actions = [one for one in Action if one is not Action.VANISH or counts[one]]
-    totals = ", ".join(f"{action.value[options.dry_run]} {format_count(counts[action])}" for action in actions)
-    click.echo(f"Nothing was changed. The command would {totals}." if options.dry_run else f"{totals.capitalize()}.")
-    if has_volumes:
-        click.echo("The content of volumes is not restored.")
-    if counts[Action.REFUSE]:
-        raise RestoreRefused(reason="some keys cannot be restored; the list above gives the reason for each")
+def _execute(past: Past, chosen: _Chosen, source: Keyring, name: str, repetition: str, report: Report) -> None:
+    send, options = past.connection.call, past.options
+    restorer = Restorer(
+        chosen, source, past.cluster, send, past.tokens, options, source_name=name, repetition=repetition
+    )
+    report.list_steps(restorer.run(), repetition)
 
 
-def _line(step: Step, options: KeyRestoreOptions) -> str:
-    notes = f": {'; '.join(step.notes)}" if step.notes else ""
-    return printable(f"{step.action.value[options.dry_run]:9}{step.label}{notes}") + "\n"
+def _offer_versions(log: ChangeLog, selection: Selection, period: Span) -> None:
+    overwrites = (one for one in log.changes(period) if not one.is_deletion and selection.matches(one.key))
+    for one in reversed(deque(overwrites, _OFFERED_VERSIONS)):
+        say(
+            f"{label_of(log, one)} was overwritten {describe_change_time(log, one)}. "
+            f"To return to revision {one.version}:"
+        )
+        exactly = Selection.of_key(one.key, is_object=log.has_objects)
+        say(f"  {CommandLines().restore([exactly], span_of(one), replace=True)}")
 
 
-def _say(text: str) -> None:
-    click.echo(printable(text), err=True)
+def _nothing_found(log: ChangeLog, absent: Sequence[Selection], *, has_period: bool) -> RestoreRefused:
+    where = "in that period" if has_period else f"since revision {log.known.first}"
+    if not has_period:
+        where += f", which was written {describe_time(log.times.of(log.known.first))}"
+    is_unscoped = any(one.is_object and not one.namespace for one in absent)
+    hint = "pass --namespace if the object was not in 'default', " * is_unscoped
+    return RestoreRefused(
+        reason=f"found no deletion of {' or '.join(map(str, absent))} in {log.name} {where}. Check the name with "
+        f"`dqlite-py snapshot history`, {hint}name other backups with --dir or --timeline, or select a state with a "
+        "snapshot file, --until or --revision"
+    )

@@ -1,4 +1,4 @@
-"""The options of ``dqlite-py snapshot restore`` that restore keys."""
+"""The options of ``dqlite-py snapshot restore`` and ``history`` that concern keys."""
 
 from __future__ import annotations
 
@@ -10,14 +10,52 @@ from typing import Any, Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-_OPTIONS: Final = (
-    click.option("-n", "--namespace", metavar="NAME", help="Restore this Kubernetes namespace, or an --object in it."),
+from dqlite_py.cli.key_restore.periods import Bound
+
+
+def _parse_bound(_context: click.Context, parameter: click.Parameter, text: str | None) -> Bound | None:
+    try:
+        return None if text is None else Bound.parse(text)
+    except ValueError as error:
+        raise click.UsageError(f"{parameter.opts[0]}: {error}, an age such as 90m, or a revision") from None
+
+
+_REPLACE_OPTION: Final = click.option(
+    "--replace", is_flag=True, help="Overwrite existing keys, instead of keeping them."
+)
+_DRY_RUN_OPTION: Final = click.option(
+    "--dry-run", is_flag=True, help="List the keys that would be restored, and change nothing."
+)
+_SELECTION_OPTIONS: Final = (
     click.option(
-        "--object", "object_name", metavar="KIND/NAME", help="Restore this Kubernetes object and its dependents."
+        "-n",
+        "--namespace",
+        "namespaces",
+        multiple=True,
+        metavar="NAME",
+        help="Select this Kubernetes namespace, or an --object in it. Can be repeated.",
     ),
-    click.option("--prefix", metavar="PREFIX", help="Restore the keys that start with this prefix."),
-    click.option("--replace", is_flag=True, help="Overwrite existing keys, instead of keeping them."),
-    click.option("--dry-run", is_flag=True, help="List the keys that would be restored, and change nothing."),
+    click.option(
+        "--object",
+        "objects",
+        multiple=True,
+        metavar="KIND/NAME",
+        help="Select this Kubernetes object, which returns with its dependents. Can be repeated.",
+    ),
+    click.option(
+        "--prefix",
+        "prefixes",
+        multiple=True,
+        metavar="PREFIX",
+        help="Select the keys that start with this prefix. Can be repeated.",
+    ),
+    click.option(
+        "--since",
+        metavar="WHEN",
+        callback=_parse_bound,
+        help="Start of the period of the changes: an age such as 90m or 2d, a time, or a revision.",
+    ),
+    click.option("--before", metavar="WHEN", callback=_parse_bound, help="End of that period, which is not included."),
     click.option(
         "--k3s-token-file",
         "token_files",
@@ -36,12 +74,26 @@ _OF_OTHER_MODES: Final = (
 class KeyRestoreOptions(NamedTuple):
     """The keys to restore, and how to treat them."""
 
-    namespace: str | None = None
-    object_name: str | None = None
-    prefix: str | None = None
+    namespaces: tuple[str, ...] = ()
+    objects: tuple[str, ...] = ()
+    prefixes: tuple[str, ...] = ()
+    since: Bound | None = None
+    before: Bound | None = None
     replace: bool = False
     dry_run: bool = False
     token_files: tuple[str, ...] = ()
+
+    @property
+    def has_period(self) -> bool:
+        """Whether the user has given a period."""
+        return bool(self.since or self.before)
+
+
+def selection_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that select keys and a period to a click command."""
+    for option in reversed(_SELECTION_OPTIONS):
+        function = option(function)
+    return function
 
 
 def key_restore_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -52,25 +104,36 @@ def key_restore_options(function: Callable[..., None]) -> Callable[..., None]:
         options = KeyRestoreOptions(*map(arguments.pop, KeyRestoreOptions._fields))
         function(keys=_validated(options), **arguments)
 
-    decorated: Callable[..., None] = with_keys
-    for option in reversed(_OPTIONS):
-        decorated = option(decorated)
-    return decorated
+    return selection_options(_REPLACE_OPTION(_DRY_RUN_OPTION(with_keys)))
 
 
 def _validated(options: KeyRestoreOptions) -> KeyRestoreOptions | None:
-    namespace, name = options.namespace, options.object_name
-    if namespace is None and name is None and options.prefix is None:
-        _refuse(KeyRestoreOptions._fields, "applies only with --namespace, --object or --prefix")
+    if not (options.namespaces or options.objects or options.prefixes):
+        hint = "To roll back the whole cluster of an installed service, run `dqlite-py service restore`"
+        _refuse(KeyRestoreOptions._fields, f"applies only with --namespace, --object or --prefix. {hint}")
         return None
     _refuse(_OF_OTHER_MODES, "cannot be used with --namespace, --object or --prefix")
-    if options.prefix is not None:
-        _refuse(("namespace", "object_name"), "cannot be used with --prefix")
-    if namespace is not None and not re.fullmatch(r"[a-z0-9-]+", namespace):
-        raise click.UsageError(f"--namespace: {namespace!r} is not the name of a Kubernetes namespace")
-    if name is not None and not re.fullmatch(r"[\w.-]+/[^/\ud800-\udfff]+", name):
-        raise click.UsageError(f"--object: {name!r} is not of the form KIND/NAME, such as deployment/web")
+    if options.has_period:
+        _refuse(
+            ("until", "revision"), "selects one state, so it cannot be used with a period. A period ends with --before"
+        )
+    validate_selection(options)
     return options
+
+
+def validate_selection(options: KeyRestoreOptions) -> None:
+    """Raise click.UsageError for an invalid name, period or combination."""
+    if options.prefixes:
+        _refuse(("namespaces", "objects"), "cannot be used with --prefix")
+    for namespace in options.namespaces:
+        if not re.fullmatch(r"[a-z0-9-]+", namespace):
+            raise click.UsageError(f"--namespace: {namespace!r} is not the name of a Kubernetes namespace")
+    for name in options.objects:
+        if not re.fullmatch(r"[\w.-]+/[^/\ud800-\udfff]+", name):
+            raise click.UsageError(f"--object: {name!r} is not of the form KIND/NAME, such as deployment/web")
+    since, before = options.since, options.before
+    if since and before and (since.unix_s is None) == (before.unix_s is None) and before <= since:
+        raise click.UsageError("the period is empty: --since must be earlier than --before")
 
 
 def _refuse(names: tuple[str, ...], reason: str) -> None:

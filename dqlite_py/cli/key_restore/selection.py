@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from google.protobuf.message import DecodeError
 
 from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
-from dqlite_py.kubernetes import DEFINITIONS, REGISTRY_PREFIX, ObjectKey, StoredObject, key_of, parse_key, prefix_of
+from dqlite_py.kubernetes import (
+    REGISTRY_PREFIX,
+    ObjectKey,
+    key_of,
+    parse_key,
+    parse_object,
+    prefix_of,
+)
 from dqlite_py.pb.kv_pb2 import KeyValue
 
 
@@ -21,27 +31,41 @@ class Selection:
     kind: str = ""  # of the root, as the user wrote it; empty for a prefix
     name: str = ""
     namespace: str = ""
+    aliases: frozenset[str] = frozenset()  # the custom resources that have ``kind`` as one of their names
 
     @classmethod
-    def from_options(cls, options: KeyRestoreOptions) -> Selection:
-        """Return the selection of validated options."""
-        if options.prefix is not None:
-            return cls(os.fsencode(options.prefix))
-        kind, _, name = (options.object_name or f"namespace/{options.namespace}").partition("/")
+    def of_object(cls, text: str, namespace: str = "") -> Selection:
+        """Return the selection of ``KIND/NAME``."""
+        kind, _, name = text.partition("/")
         if key_of("namespaces", name).is_of_kind(kind):
             return cls(kind="namespace", name=name)
-        return cls(kind=kind, name=name, namespace=options.namespace or "")
+        return cls(kind=kind, name=name, namespace=namespace)
 
     @classmethod
-    def parents_of(cls, key: ObjectKey, content: StoredObject | None) -> Iterator[Selection]:
-        """Yield the namespace, the definition and the owners of an object."""
-        if key.namespace:
-            yield cls(kind="namespace", name=key.namespace)
-        if key.definition:
-            yield cls(kind=DEFINITIONS, name=key.qualified_kind)
-        for owner in content.metadata.owner_references if content else ():
-            group = owner.api_version.rpartition("/")[0] or "core"
-            yield cls(kind=f"{owner.kind}.{group}", name=owner.name, namespace=key.namespace)
+    def of_key(cls, key: bytes, *, is_object: bool) -> Selection:
+        """Return the narrowest selection with a key that a command line can express."""
+        if is_object and (name := parse_key(key)):
+            return cls.of_object(f"{name.kind}.{name.group or 'core'}/{name.name}", name.namespace)
+        return cls(key.partition(b"\0")[0])
+
+    def with_aliases(self, definitions: Iterable[tuple[bytes, bytes]]) -> Selection:
+        """Return a selection that accepts the short names in these keys and values of CustomResourceDefinitions."""
+        kind, _, group = self.kind.lower().partition(".")
+        aliases = set()
+        for key, value in definitions if self.is_object else ():
+            if (name := parse_key(key)) and f'"{kind}"'.encode() in value.lower() and (content := parse_object(value)):
+                with suppress(DecodeError):  # the plan refuses the resources of a damaged definition
+                    if kind in content.read_definition().names and group in ("", name.name.partition(".")[2]):
+                        aliases.add(name.name)
+        return replace(self, aliases=frozenset(aliases))
+
+    def options(self, *, as_object: bool) -> list[tuple[str, str]]:
+        """Return the options that select this. Beside an object, a namespace must be written as one."""
+        if not self.kind:
+            return [("--prefix", os.fsdecode(self.prefix))]
+        if self.is_namespace and not as_object:
+            return [("--namespace", self.name)]
+        return [("--namespace", self.namespace)] * bool(self.namespace) + [("--object", f"{self.kind}/{self.name}")]
 
     @property
     def is_namespace(self) -> bool:
@@ -49,28 +73,43 @@ class Selection:
         return self.kind == "namespace"
 
     @property
-    def has_roots(self) -> bool:
-        """Whether a namespace or an object is selected."""
-        return bool(self.kind)
+    def is_object(self) -> bool:
+        """Whether the root is an object other than a Namespace."""
+        return bool(self.kind) and not self.is_namespace
+
+    @property
+    def may_have_objects(self) -> bool:
+        """Whether any of Kubernetes' keys can be selected."""
+        return REGISTRY_PREFIX.startswith(self.prefix) or self.prefix.startswith(REGISTRY_PREFIX)
 
     def names(self, key: ObjectKey) -> bool:
-        """Return whether the user named exactly this object."""
-        return self._is_root(key)
+        """Return whether an object is the root."""
+        if self.is_namespace:
+            return key == key_of("namespaces", self.name)
+        is_named = key.name == self.name and key.namespace in ("", self.namespace or "default")
+        return is_named and (key.qualified_kind in self.aliases or key.is_of_kind(self.kind))
+
+    def matches(self, key: bytes) -> bool:
+        """Return whether a key has the prefix, is the root, or is in the selected namespace."""
+        if not self.kind:
+            return key.startswith(self.prefix)
+        name = parse_key(key)
+        return name is not None and (self.names(name) or (self.is_namespace and name.namespace == self.name))
 
     def __str__(self) -> str:
         if not self.kind:
             return f"prefix '{self.prefix.decode(errors='backslashreplace')}'"
         return f"{self.kind} {self.name}" + (f" in namespace {self.namespace}" if self.namespace else "")
 
-    def roots(self, keyspace: Keyspace, *, all_versions: bool = False) -> Iterator[KeyValue]:
+    def roots(self, keyspace: Keyspace) -> Iterator[KeyValue]:
         """Yield the root object, if it exists. Raises RestoreRefused if its kind is ambiguous."""
         if not self.kind:
             return
         prefix = prefix_of("namespaces") if self.is_namespace else REGISTRY_PREFIX
         found: ObjectKey | None = None
-        for one in keyspace.scan(prefix, f"/{self.name}".encode(), all_versions=all_versions):
+        for one in keyspace.scan(prefix, f"/{self.name}".encode()):
             key = parse_key(one.key)
-            if key and self._is_root(key):
+            if key and self.names(key):
                 if found not in (None, key):
                     raise RestoreRefused(
                         reason=f"--object matches both {found} and {key}: write KIND.GROUP/NAME, with the group "
@@ -79,16 +118,12 @@ class Selection:
                 found = key
                 yield one
 
-    def _is_root(self, key: ObjectKey) -> bool:
-        is_in_scope = key.namespace in ("", self.namespace or "default")
-        return key.name == self.name and is_in_scope and key.is_of_kind(self.kind)
-
-    def contents(self, keyspace: Keyspace, *, all_versions: bool = False) -> Iterator[KeyValue]:
+    def contents(self, keyspace: Keyspace) -> Iterator[KeyValue]:
         """Yield the keys with the prefix, or the objects in the selected namespace."""
         if not self.kind:
-            yield from keyspace.scan(self.prefix, all_versions=all_versions)
+            yield from keyspace.scan(self.prefix)
         elif self.is_namespace:
-            yield from _in_namespace(keyspace, self.name, all_versions=all_versions)
+            yield from _in_namespace(keyspace, self.name)
 
     def exists(self, state: Keyring) -> bool:
         """Return whether the prefix has keys, or the root exists and is not terminating."""
@@ -106,8 +141,27 @@ class Selection:
         yield from self.contents(source.keyspace)
 
 
-def _in_namespace(keyspace: Keyspace, namespace: str, *, all_versions: bool = False) -> Iterator[KeyValue]:
-    for one in keyspace.scan(REGISTRY_PREFIX, f"/{namespace}/".encode(), all_versions=all_versions):
+def selections_of(options: KeyRestoreOptions) -> list[Selection]:
+    """Return the distinct selections of validated options; by default, all keys."""
+    if options.objects:
+        found = (Selection.of_object(one, place) for one in options.objects for place in options.namespaces or ("",))
+        return list(dict.fromkeys(found))
+    if options.namespaces:
+        return [Selection.of_object(f"namespace/{one}") for one in dict.fromkeys(options.namespaces)]
+    return [Selection(one) for one in outermost(map(os.fsencode, options.prefixes or ("",)))]
+
+
+def outermost(prefixes: Iterable[bytes]) -> list[bytes]:
+    """Return the prefixes that no other contains, in order."""
+    kept: list[bytes] = []
+    for one in sorted(prefixes):
+        if not (kept and one.startswith(kept[-1])):
+            kept.append(one)
+    return kept
+
+
+def _in_namespace(keyspace: Keyspace, namespace: str) -> Iterator[KeyValue]:
+    for one in keyspace.scan(REGISTRY_PREFIX, f"/{namespace}/".encode()):
         if (key := parse_key(one.key)) and key.namespace == namespace:
             yield one
 
@@ -126,7 +180,7 @@ def _dependents(root: KeyValue, source: Keyring) -> Iterator[KeyValue]:
             if one.key in seen or not (key := parse_key(one.key)):
                 continue
             content = source.parse(one.value)
-            is_owned = content and any(owner.uid in owners for owner in content.metadata.owner_references)
+            is_owned = content and not owners.isdisjoint(content.owner_uids)
             if is_owned or not containers.isdisjoint(key.containers):
                 seen.add(one.key)
                 generation.append(one)

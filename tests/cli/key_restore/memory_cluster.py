@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
+import time
 from typing import NamedTuple
 
 import apsw
@@ -24,14 +27,27 @@ class Report(NamedTuple):
     def listed(self, action: str) -> list[str]:
         return re.findall(rf"^{action} +(.*?)(?:: .*)?$", self.output, re.MULTILINE)
 
+    @property
+    def commands(self) -> list[str]:
+        return re.findall(r"^  (dqlite-py .*)", self.output + self.errors, re.MULTILINE)
+
+    @property
+    def changes(self) -> list[dict]:
+        return json.loads(self.output)["changes"]
+
     def note(self, label: str) -> str:
         return re.search(rf"^\w+ +{re.escape(label)}: (.*)", self.output, re.MULTILINE)[1]
 
 
-def run_restore(capsys, *words) -> Report:
+def run_restore(capsys, *words, command="restore") -> Report:
     """Run ``snapshot restore`` in this process."""
     capsys.readouterr()
-    return Report(main(["snapshot", "restore", *map(str, words)]), *capsys.readouterr())
+    return Report(main(["snapshot", command, *map(str, words)]), *capsys.readouterr())
+
+
+def run_printed(capsys, line: str) -> Report:
+    """Run a restore that another command has suggested."""
+    return run_restore(capsys, *shlex.split(line.removeprefix("dqlite-py snapshot restore")))
 
 
 class MemoryCluster:
@@ -41,6 +57,8 @@ class MemoryCluster:
         store.create_tables(self._session)
         leases.insert_lease(self._session, LEASE, 60)
         self.compact_revision, self.max_request_bytes = store.NEVER_COMPACTED, 1 << 20
+        self.now_s = time.time() - 86400  # only the test advances it
+        self.commit_times: dict[int, float] = {}
         self.commits: list[list[bytes]] = []
         self.before_commit = lambda _request: None
 
@@ -49,20 +67,28 @@ class MemoryCluster:
 
     def put(self, key, value, lease=0):
         self.writer.begin_request()
+        self.commit_times[self.writer.revision + 1] = self.now_s
         return self.writer.write_key(self._session, key, value, lease, self.writer.latest_row(self._session, key))
 
     def delete(self, *keys):
         for key in keys:
             self.writer.begin_request()
             self.writer.delete_range(self._session, rpc_pb2.DeleteRangeRequest(key=key))
+            self.commit_times.setdefault(self.writer.revision, self.now_s)
 
     def state(self):
         rows = store.select_range(self._session, b"\0", b"\0", store.UNBOUNDED_ID, with_value=True)
         return {row.key: row.value for row in rows}
 
-    def restore(self, *words) -> Report:
+    def restore(self, *words, command="restore") -> Report:
         unused = f"--endpoints=unix://{self.directory.parent}/none"
-        return run_restore(self._capsys, unused, f"--dir={self.directory}", *words)
+        return run_restore(self._capsys, unused, f"--dir={self.directory}", *words, command=command)
+
+    def history(self, *words) -> Report:
+        return self.restore(*words, command="history")
+
+    def follow(self, line: str) -> Report:
+        return run_printed(self._capsys, line)
 
     def call(self, request):
         if isinstance(request, rpc_pb2.StatusRequest):
@@ -73,11 +99,14 @@ class MemoryCluster:
         view = store.RevisionView(self._session, store.UNBOUNDED_ID, self.writer.revision, self.compact_revision)
         page = restore.read_history(request, view)
         page.max_request_bytes = self.max_request_bytes
+        for revision, unix_s in sorted(self.commit_times.items()) if request.commits_from_log_index else ():
+            page.commits.add(revision=revision, unix_s=unix_s)
         return page
 
     def commit(self, request):
         restore.validate_restore(request, self.max_request_bytes)
         response = restore.write_keys(self.writer, self._session, request)
+        self.commit_times.setdefault(self.writer.revision, self.now_s)
         if not response.conflict:
             self.commits.append([one.key for one in request.keys])
         return response

@@ -94,7 +94,8 @@ def test_the_default_backup_is_the_newest_intact_snapshot_from_before_the_deleti
         deletion = client.delete(b"a/", b"a0").header.revision
         client.put(KEYS[0], b"recreated")
         snapshot("save", tmp_path / "history", words[0])
-        assert f"--revision {deletion - 1}" in run_restore(capsys, "history", "--prefix=a/", *words).errors
+        assert f"--since {deletion} " in run_restore(capsys, "history", "--prefix=a/", *words).commands[0]
+        (tmp_path / "history").unlink()
         forget_history(client)
         snapshot("save", "--name=later", *words)
         report = run_restore(capsys, "--prefix=a/", *words)
@@ -111,7 +112,7 @@ def test_a_revision_is_found_in_the_history_of_a_snapshot_in_the_directory(tmp_p
         client.delete(b"a/2")
         snapshot("save", *words)
         forget_history(client)
-        assert f"--revision {revision}" in run_restore(capsys, "--prefix=a/", "--dry-run", *words).errors
+        assert run_restore(capsys, "--prefix=a/", "--dry-run", *words).listed("missing") == ["a/1"]
         report = run_restore(capsys, "--prefix=a/", f"--revision={revision}", *words)
         assert values(client) == {b"a/1": b"first"}, report
 

@@ -10,14 +10,13 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.cli.key_restore.keyspace import Keyspace
 from dqlite_py.kv import restore
-from dqlite_py.kv.restore_service import RevisionAges
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
 from tests.cli.key_restore.memory_cluster import LEASE
 
 
-def test_the_default_is_the_state_before_the_latest_series_of_deletions(cluster):
+def test_the_default_is_the_latest_group_of_deletions(cluster):
     for key in (b"a/retired", b"a/1", b"a/2", b"a/busy", b"b"):
-        earlier = cluster.put(key, b"old")
+        cluster.put(key, b"old")
     cluster.delete(b"a/retired")
     revision = cluster.put(b"a/1", b"edited")
     cluster.delete(b"a/1")
@@ -28,9 +27,10 @@ def test_the_default_is_the_state_before_the_latest_series_of_deletions(cluster)
     report = cluster.restore("--prefix=a/")
     assert cluster.state() == {b"a/1": b"edited", b"a/2": b"old", b"a/busy": b"new"}
     assert (report.code, report.listed("restored"), report.listed("kept")) == (0, ["a/1", "a/2"], ["a/busy"])
-    assert f"revision {revision} " in report.output
-    assert f"--revision {earlier}" in report.errors
+    assert f"(--since {revision + 1} " in report.output
+    assert report.listed("missing") == ["a/retired"]
     assert cluster.restore("--prefix=a/", "--replace").listed("replaced") == ["a/busy"]
+    assert cluster.follow(*report.commands).listed("restored") == ["a/retired"]
 
 
 def test_a_dry_run_lists_keys_as_text_and_changes_nothing(cluster):
@@ -62,7 +62,7 @@ def test_an_interrupted_restore_names_the_arguments_that_finish_it_after_further
         cluster.put(key, bytes(600))
     cluster.delete(b"a", b"b")
     cluster.max_request_bytes, cluster.before_commit = 1024, interrupt
-    advised = re.findall(r"--revision \d+", cluster.restore("--prefix=").errors)
+    advised = re.findall(r"--since \d+ --before \d+", cluster.restore("--prefix=").errors)
     cluster.delete(b"a")
     cluster.before_commit = lambda _: None
     assert cluster.restore("--prefix=", *"".join(advised).split()).code == 0
@@ -90,6 +90,10 @@ def test_a_key_above_the_request_limit_does_not_stop_the_others(cluster):
         ("--object=deployment/web", 1, "--namespace"),
         ("--object=web", 2, "KIND/NAME"),
         ("--prefix=k --namespace=a", 2, "--namespace"),
+        ("--prefix=k --since=yesterday", 2, "--since"),
+        ("--prefix=k --since=1h --before=2h", 2, "--before"),
+        ("--prefix=k --since=1h --revision=3", 2, "--revision"),
+        ("file", 2, "service restore"),
         ("--prefix=k --database=a", 2, "--database"),
         ("file --database=a --dry-run", 2, "--dry-run"),
         ("--database=a", 2, "SOURCE"),
@@ -142,11 +146,3 @@ def test_a_malformed_request_writes_nothing(cluster, keys, error):
 def test_a_substring_that_would_take_seconds_to_search_for_is_refused(cluster):
     with pytest.raises(errors.RequestTooLarge):
         list(Keyspace(cluster.call, "").scan(b"", bytes(restore.MAX_SUBSTRING_BYTES + 1)))
-
-
-def test_the_age_of_a_revision_is_a_close_lower_bound():
-    ages, now_s = RevisionAges(), 50_000
-    for second in range(now_s + 1):
-        ages.record(second, second)
-    for age_s in (0, 5, 600, 4000, 40_000):
-        assert 0.85 * age_s <= ages.min_age_s(now_s - age_s - 1, now_s) <= age_s

@@ -1,0 +1,89 @@
+"""The versions of keys from several parts of one cluster's history, merged in a scratch database."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from itertools import pairwise
+from typing import NamedTuple, cast
+
+import apsw
+
+from dqlite_py.backup import scratch
+from dqlite_py.backup.revision_times import RevisionTimes
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.replica.contract import SqlConnection
+
+
+class Version(NamedTuple):
+    """One row of the history. A deletion has the ``create_revision`` 0."""
+
+    key: bytes
+    revision: int
+    create_revision: int
+    lease: int
+    value: bytes
+    outlasted: int  # the start of the latest part that has this row: a compaction up to there has kept it
+
+
+class Span(NamedTuple):
+    """A closed interval of revisions."""
+
+    first: int
+    last: int
+
+
+class MergedHistory:
+    """The parts may overlap, and may be added in any order. ``session`` has them in the table ``versions``."""
+
+    def __init__(self, session: SqlConnection) -> None:
+        self.session = session
+        self.times = RevisionTimes(session)
+        self.states: list[Span] = []  # the revisions whose states are known, in order
+        session.execute("CREATE TABLE versions(key, revision, create_revision, lease, outlasted, value)")
+        session.execute("CREATE UNIQUE INDEX versions_key ON versions(key, revision)")
+
+    def add(self, versions: Iterable[Version], states: Span) -> None:
+        """Add the changes up to ``states.last``, and the state at ``states.first`` unless that is known already."""
+        self.session.executemany(
+            "INSERT INTO versions VALUES (?1, ?2, ?3, ?4, ?6, ?5) "
+            "ON CONFLICT DO UPDATE SET outlasted = ?6 WHERE outlasted < ?6",
+            versions,
+        )
+        merged: list[Span] = []
+        for one in sorted([*self.states, states]):
+            if merged and one.first <= merged[-1].last:
+                merged[-1] = Span(merged[-1].first, max(one.last, merged[-1].last))
+            else:
+                merged.append(one)
+        self.states = merged
+
+    @property
+    def gaps(self) -> list[Span]:
+        """The revisions between the parts, whose changes are unknown."""
+        return [Span(earlier.last + 1, later.first) for earlier, later in pairwise(self.states)]
+
+    def versions(self, start: bytes = b"") -> Iterator[Version]:
+        """Yield the versions of the keys from ``start`` on, by key and revision."""
+        query = (
+            "SELECT key, revision, create_revision, lease, value, outlasted FROM versions WHERE key>=? ORDER BY 1, 2"
+        )
+        return map(Version._make, self.session.execute(query, (start,)))
+
+
+@contextmanager
+def open_merged_history() -> Iterator[MergedHistory]:
+    """Yield an empty history in ``TMPDIR``. Raises SnapshotRefused if that is full."""
+    try:
+        with (
+            scratch.temporary_directory() as directory,
+            closing(apsw.Connection(os.path.join(directory, "history.sqlite"))) as connection,
+        ):
+            connection.execute(
+                "PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-16384; BEGIN"
+            ).fetchall()
+            yield MergedHistory(cast("SqlConnection", connection))
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
+        reason = f"cannot write temporary files: {error}. Free some space, or set TMPDIR to another directory"
+        raise SnapshotRefused(reason=reason) from error

@@ -1,0 +1,130 @@
+"""Queries on the changes in a merged history, and the versions that undo them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property, partial
+from itertools import takewhile
+from typing import Final
+
+from dqlite_py.backup.merged_history import MergedHistory, Span, Version
+from dqlite_py.cli.key_restore.changes import Change, ChangeFinder
+from dqlite_py.cli.key_restore.encryption import Keyring
+from dqlite_py.cli.key_restore.keyspace import Keyspace
+from dqlite_py.cli.key_restore.periods import ALWAYS
+from dqlite_py.cli.key_restore.selection import Selection
+from dqlite_py.kubernetes import DEFINITIONS, K3S_BOOTSTRAP_PREFIX, SYSTEM_NAMESPACE_KEY, prefix_of
+from dqlite_py.kv.store import OPEN_RANGE_END
+from dqlite_py.pb.restore_pb2 import ReadHistoryRequest, ReadHistoryResponse
+
+_PAGE_BYTES: Final = 1 << 20
+_ROW_OVERHEAD_BYTES: Final = 200
+_IN_PERIOD: Final = "first <= :last AND last >= :first"
+
+# Each of these selects the keys in {range}, with the revision of the wanted version as `found`.
+_STATE: Final = "SELECT key, max(revision) AS found FROM versions WHERE {range} AND revision <= :last GROUP BY key"
+_UNDOING: Final = f"""SELECT key, coalesce(max(version) FILTER (WHERE is_deletion), min(version)) AS found
+    FROM changes INDEXED BY changes_key WHERE {{range}} AND {_IN_PERIOD} AND CASE WHEN is_deletion
+        THEN :with_routine OR is_leased OR NOT is_routine
+        ELSE NOT is_routine AND version <= :newest_overwritten AND (:revives OR NOT is_missing) END
+    GROUP BY key"""
+_CONTEXT: Final = f"""SELECT key, coalesce(
+        (SELECT max(version) FROM changes WHERE key = known.key AND is_deletion AND NOT is_routine AND {_IN_PERIOD}),
+        (SELECT min(version) FROM changes WHERE key = known.key AND is_deletion AND first > :last
+            AND (SELECT create_revision FROM versions WHERE key = known.key AND revision = version) <= :last),
+        (SELECT iif(min(version) IS NULL, newest, 0) FROM changes
+            WHERE key = known.key AND is_deletion AND version >= newest AND first <= :last)
+    ) AS found
+    FROM (SELECT key, max(revision) AS newest FROM versions WHERE {{range}} AND revision < :last GROUP BY key)
+        AS known"""
+
+
+class ChangeLog:
+    """The changes in a history that is completely loaded. ``name`` describes its sources."""
+
+    def __init__(self, history: MergedHistory, name: str, tokens: Sequence[str], *, has_roots: bool) -> None:
+        self.name = name
+        self.times = history.times
+        self.gaps = history.gaps
+        self.known = Span(history.states[0].first, history.states[-1].last)
+        self._history = history
+        self._session = session = history.session
+        self._tokens = tokens
+        self.has_objects = has_roots or any(self._versions_below(SYSTEM_NAMESPACE_KEY))
+        finder = ChangeFinder(history, self._view(_STATE, ALWAYS).parse if self.has_objects else None)
+        session.execute(f"CREATE TABLE changes({', '.join(Change._fields)}); CREATE TABLE missing(key PRIMARY KEY)")
+        changes = finder.find(history.versions(), lambda key: session.execute("INSERT INTO missing VALUES (?)", (key,)))
+        session.executemany(f"INSERT INTO changes VALUES ({', '.join('?' * len(Change._fields))})", changes)
+        session.execute("CREATE INDEX changes_key ON changes(key); CREATE INDEX changes_first ON changes(first, key)")
+        session.execute("UPDATE changes SET is_missing = 1 WHERE key IN missing")
+
+    def resolve(self, selection: Selection) -> Selection:
+        """Return a selection that also knows the short names of the custom resources in this history."""
+        return selection.with_aliases((one.key, one.value) for one in self._versions_below(prefix_of(DEFINITIONS)))
+
+    def changes(self, period: Span, *, with_minor: bool = False) -> Iterator[Change]:
+        """Yield the changes that may have happened in a period, the oldest first."""
+        return self._select(f"({with_minor} OR NOT is_minor) ORDER BY first, key", period)
+
+    def deletions(self, period: Span) -> Iterator[Change]:
+        """Yield the deletions of keys without a lease that may have happened in a period, the newest first."""
+        return self._select("is_deletion AND NOT is_leased ORDER BY first DESC", period)
+
+    def missing(self) -> Iterator[Change]:
+        """Yield the last deletion of each declared key that has not returned, the oldest first."""
+        is_last = "version = (SELECT max(version) FROM changes AS later WHERE later.key = changes.key)"
+        return self._select(f"is_missing AND is_deletion AND NOT is_minor AND {is_last} ORDER BY first, key", ALWAYS)
+
+    def undoing(self, period: Span, *, with_routine: bool, revives: bool, newest_overwritten: int) -> Keyring:
+        """Return each key that was deleted in a period in its last version, and each overwritten one in its first.
+
+        An overwritten key is left out if it is missing now, unless ``revives`` is set, or if its version is newer than
+        the revision ``newest_overwritten``.
+        """
+        return self._view(
+            _UNDOING, period, with_routine=with_routine, revives=revives, newest_overwritten=newest_overwritten
+        )
+
+    def context(self, period: Span) -> Keyring:
+        """Return the keys that existed during a period. Those deleted since its start have their last version."""
+        return self._view(_CONTEXT, period)
+
+    def _select(self, clause: str, period: Span) -> Iterator[Change]:
+        rows = self._session.execute(f"SELECT * FROM changes WHERE {_IN_PERIOD} AND {clause}", period._asdict())
+        return map(Change._make, rows)
+
+    def _versions_below(self, prefix: bytes) -> Iterator[Version]:
+        return takewhile(lambda one: one.key.startswith(prefix), self._history.versions(prefix))
+
+    @cached_property
+    def _encryption_keys(self) -> dict[bytes, bytes]:
+        """The keys of all times. The present state may be another cluster's, whose first key has the same name."""
+        revisions = sorted({one.revision for one in self._versions_below(K3S_BOOTSTRAP_PREFIX)}, reverse=True)
+        keyrings = (Keyring(self._keyspace(_STATE, {"last": one}), self._tokens) for one in revisions)
+        return {header: key for one in keyrings for header, key in one.keys.items()}
+
+    def _view(self, query: str, period: Span, **values: int) -> Keyring:
+        keyring = Keyring(self._keyspace(query, period._asdict() | values), self._tokens)
+        keyring.keys = self._encryption_keys
+        return keyring
+
+    def _keyspace(self, query: str, values: Mapping[str, int]) -> Keyspace:
+        return Keyspace(partial(self._read_page, query, values), self.name)
+
+    def _read_page(self, query: str, values: Mapping[str, int], request: ReadHistoryRequest) -> ReadHistoryResponse:
+        in_range = "key >= :key AND instr(key, :part)" + " AND key < :end" * (request.range_end != OPEN_RANGE_END)
+        rows = self._session.execute(
+            f"SELECT key, revision, create_revision, lease, value FROM ({query.format(range=in_range)} ORDER BY key "
+            "LIMIT -1) CROSS JOIN versions USING (key) WHERE revision = found AND create_revision",
+            {**values, "key": request.key, "part": request.substring, "end": request.range_end or request.key + b"\0"},
+        )
+        page, size_bytes = ReadHistoryResponse(), 0
+        for key, revision, created, lease, value in rows:
+            if size_bytes >= _PAGE_BYTES:
+                page.next_key = key
+                break
+            page.versions.add(
+                key=key, mod_revision=revision, create_revision=created, version=1, lease=lease, value=value
+            )
+            size_bytes += _ROW_OVERHEAD_BYTES + len(key) + len(value)
+        return page

@@ -1,0 +1,196 @@
+"""The deletions and overwrites that the versions of each key show, and the cascades that deletions belong to."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from dqlite_py.backup.merged_history import MergedHistory, Span, Version
+from dqlite_py.kubernetes import CLAIMS, VOLUMES, ObjectKey, StoredObject, is_internal, parse_key, prefix_of
+
+_NEVER: Final = sys.maxsize
+_LEASES: Final = prefix_of("leases")
+_EDITED_BY_CONTROLLERS: Final = (CLAIMS, VOLUMES, "nodes", "pods")
+_RELEASE_RECORD: Final = "sh.helm.release.v1."
+_RELEASE_ANNOTATIONS: Final = ("meta.helm.sh/release-namespace", "meta.helm.sh/release-name")
+
+
+class Change(NamedTuple):
+    """The loss of one version of a key. A deletion in a cascade has the revisions of the cascade's start."""
+
+    first: int  # it happened at a revision from ``first`` to ``last``, which differ only in a gap
+    last: int
+    key: bytes
+    version: int  # the revision of the last known version before it
+    is_deletion: bool
+    is_routine: bool  # it is a part of normal operation
+    is_minor: bool  # it is routine, or the object is not one that a user declares
+    is_leased: bool
+    is_uncertain: bool  # a later version may have been lost in a gap
+    edited: int = 0  # for a deletion, the revision of the key's last write that was not routine
+    is_missing: bool = False  # the key does not exist now, or is being deleted
+
+
+@dataclass(slots=True, eq=False)
+class _Deletion:
+    """The deletion of an object, with the names that link it to others: UIDs, keys and Helm releases."""
+
+    change: Change
+    created: int
+    names: list[str]
+    parents: list[str]
+    release: str = ""  # set if this is the mark with which `helm uninstall` begins
+    ended: int = _NEVER
+    returned: int = _NEVER
+
+    def causes(self, other: _Deletion, name: str) -> bool:
+        until = self.ended if name == self.release else self.returned  # Helm may leave an object behind
+        return self.change.first <= other.change.last and other.created <= self.ended and other.change.first <= until
+
+
+def is_bookkeeping(key: bytes) -> bool:
+    """Return whether Kubernetes rewrites a key all the time, whatever its value."""
+    return key.startswith(_LEASES) or is_internal(key)
+
+
+class ChangeFinder:
+    """Finds the changes in one history. ``parse`` decrypts objects, and is None if the keys are not Kubernetes'."""
+
+    def __init__(self, history: MergedHistory, parse: Callable[[bytes], StoredObject | None] | None) -> None:
+        self._gaps = history.gaps
+        self._oldest_revision = history.states[0].first
+        self._parse = parse
+        self._deletions: list[_Deletion] = []
+
+    def find(self, versions: Iterable[Version], on_missing: Callable[[bytes], object]) -> Iterator[Change]:
+        """Yield the changes in no particular order, and report the keys that are missing at the end."""
+        for key, own in groupby(versions, lambda one: one.key):
+            yield from self._of_key(key, own, on_missing)
+        yield from _dated_by_their_causes(self._deletions)
+
+    def _of_key(self, key: bytes, own: Iterable[Version], on_missing: Callable[[bytes], object]) -> Iterator[Change]:
+        name = parse_key(key) if self._parse else None
+        old: _Parsed | None = None
+        deletion: _Deletion | None = None
+        edited = 0
+        for at, version in self._with_losses(own):
+            new = _Parsed(version, self._parse if name and not version.lease else None) if version else None
+            old = old if at.last > self._oldest_revision else None  # a compaction has yet to remove it
+            if new and not new.is_ending:
+                is_routine = old is not None and _is_routine_edit(name, old, new)
+                edited = edited if is_routine else at.last if old or not name else new.version.create_revision
+                if old:
+                    yield self._change(old, at, is_routine=is_routine)
+                elif deletion:
+                    deletion.ended, deletion.returned = min(deletion.ended, at.last), at.last
+                old, deletion = new, None
+                continue
+            if old:
+                change = self._change(old, at, is_routine=old.is_managed)._replace(is_deletion=True, edited=edited)
+                if name and not change.is_leased:
+                    self._deletions.append(deletion := _deletion_of(name, change, old, new))
+                else:
+                    yield change
+            if deletion and (new is None or new.release_status == "uninstalled"):
+                deletion.ended = min(deletion.ended, at.last)
+            old = None
+        if old is None:
+            on_missing(key)
+
+    def _with_losses(self, versions: Iterable[Version]) -> Iterator[tuple[Span, Version | None]]:
+        """Yield a key's versions, and None for each deletion, including those in gaps."""
+        live: Version | None = None
+        for one in versions:
+            gap = self._fatal_gap(live) if live and live.create_revision != one.create_revision else None
+            if gap and (one.create_revision or gap.last < one.revision):
+                yield gap, None
+            live = one if one.create_revision else None
+            yield Span(one.revision, one.revision), live
+        if live and (gap := self._fatal_gap(live)):
+            yield gap, None
+
+    def _fatal_gap(self, version: Version) -> Span | None:
+        return next((one for one in self._gaps if max(version.revision, version.outlasted) < one.last), None)
+
+    def _change(self, old: _Parsed, at: Span, *, is_routine: bool) -> Change:
+        key, revision, _, lease, _, _ = old.version
+        is_routine = is_routine or bool(lease) or bool(self._parse and is_bookkeeping(key))
+        is_uncertain = any(one.first < at.last <= one.last for one in self._gaps)
+        return Change(*at, key, revision, False, is_routine, is_routine, bool(lease), is_uncertain)
+
+
+class _Parsed:
+    """A version with its object, if it has a readable one."""
+
+    def __init__(self, version: Version, parse: Callable[[bytes], StoredObject | None] | None) -> None:
+        self.version = version
+        self.content = content = parse(version.value) if parse else None
+        self.is_ending = bool(content and (content.is_terminating or content.is_uninstalling))
+
+    @property
+    def is_managed(self) -> bool:
+        return bool(self.content and self.content.is_managed)
+
+    @property
+    def release_status(self) -> str:
+        return self.content.release_status if self.content else ""
+
+
+def _is_routine_edit(name: ObjectKey | None, old: _Parsed, new: _Parsed) -> bool:
+    if name and (name.qualified_kind in _EDITED_BY_CONTROLLERS or name.name.startswith(_RELEASE_RECORD)):
+        return True
+    if old.version.value == new.version.value:
+        return old.version.lease == new.version.lease
+    try:
+        return new.is_managed or bool(
+            old.content and new.content and old.content.declaration() == new.content.declaration()
+        )
+    except DecodeError:
+        return False
+
+
+def _deletion_of(name: ObjectKey, change: Change, old: _Parsed, new: _Parsed | None) -> _Deletion:
+    deletion = _Deletion(change, old.version.create_revision, [str(name)], list(map(str, name.containers)))
+    if not (content := old.content):
+        return deletion
+    deletion.names.append(content.metadata.uid)
+    deletion.parents += content.owner_uids
+    if all(parts := [content.metadata.annotations.get(one, b"") for one in _RELEASE_ANNOTATIONS]):
+        deletion.parents.append(f"release {b'/'.join(parts).decode(errors='replace')}")
+    if old.release_status:
+        release = f"release {name.namespace}/{content.metadata.labels.get('name')}"
+        deletion.parents.append(f"records of {release}")
+        if new and new.release_status != old.release_status:
+            deletion.release = release
+            deletion.names += (release, f"records of {release}")
+    return deletion
+
+
+def _dated_by_their_causes(deletions: Sequence[_Deletion]) -> Iterator[Change]:
+    by_name: defaultdict[str, list[_Deletion]] = defaultdict(list)
+    for one in deletions:
+        for name in one.names:
+            by_name[name].append(one)
+    effects: defaultdict[_Deletion, list[_Deletion]] = defaultdict(list)
+    for one in deletions:
+        for cause in (other for name in one.parents for other in by_name.get(name, ()) if other.causes(one, name)):
+            if cause is not one:
+                effects[cause].append(one)
+    caused, done = {one for each in effects.values() for one in each}, set()
+    # A deletion with several causes belongs to the earliest. Objects that own each other come last.
+    for origin in sorted(deletions, key=lambda one: (one in caused, one.change.first, one.change.is_routine)):
+        start, pending = origin.change, [origin]
+        while pending:
+            if (one := pending.pop()) not in done:
+                done.add(one)
+                pending += effects.get(one, ())
+                is_minor = one.change.is_minor or start.is_routine
+                yield one.change._replace(
+                    first=start.first, last=start.last, is_routine=start.is_routine, is_minor=is_minor
+                )

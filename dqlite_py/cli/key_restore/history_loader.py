@@ -1,0 +1,218 @@
+"""Reads the versions that concern a selection from the cluster and its backups."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
+
+from dqlite_py.backup import rewind
+from dqlite_py.backup.inventory import BackupLister, ListedSnapshot
+from dqlite_py.backup.key_history import named_snapshots, read_versions, replay_history
+from dqlite_py.backup.manifest import SnapshotOrigin
+from dqlite_py.backup.merged_history import MergedHistory, Span, Version
+from dqlite_py.backup.restore import RestoreSource
+from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
+from dqlite_py.backup.timeline_reader import TimelineReader
+from dqlite_py.cli.key_restore.changes import is_bookkeeping
+from dqlite_py.cli.key_restore.keyspace import Keyspace
+from dqlite_py.cli.key_restore.periods import Bound
+from dqlite_py.cli.key_restore.selection import Selection, outermost
+from dqlite_py.cli.progress import progress_bar
+from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX, REGISTRY_PREFIX, SYSTEM_NAMESPACE_KEY, parse_key
+from dqlite_py.kv.store import RevisionView
+from dqlite_py.pb.restore_pb2 import ReadHistoryRequest
+
+_CACHED_KEYS: Final = 20_000
+_MAX_HELD_VERSIONS: Final = 2000
+_ENTRIES_PER_SNAPSHOT: Final = 5000  # its share of the progress bar
+
+
+class _Base(NamedTuple):
+    snapshot: ListedSnapshot
+    reader: TimelineReader
+
+
+class HistoryLoader:
+    """Fills a history. Call one ``load`` method once; each raises SnapshotRefused and RestoreRefused.
+
+    It may omit what happened before ``since``. Unless ``keeps_all`` is set, it also omits most renewals of Leases.
+    """
+
+    def __init__(
+        self, history: MergedHistory, selections: Sequence[Selection], since: Bound | None, *, keeps_all: bool = False
+    ) -> None:
+        self.history = history
+        self.sources: list[str] = []  # for messages
+        self.failures: list[SnapshotRefused] = []
+        self._since = since
+        self._keeps_all = keeps_all
+        context = (REGISTRY_PREFIX, K3S_BOOTSTRAP_PREFIX) if any(one.may_have_objects for one in selections) else ()
+        self._prefixes = tuple(outermost([SYSTEM_NAMESPACE_KEY, *context, *(one.prefix for one in selections)]))
+        is_scoped = all(one.is_namespace for one in selections)
+        self._namespaces = {"", *(one.name for one in selections)} if is_scoped else None
+        self._is_wanted = lru_cache(_CACHED_KEYS)(self._concerns)
+        self._is_bookkeeping = lru_cache(_CACHED_KEYS)(is_bookkeeping)
+        self._live_from: int | None = None
+
+    def load_own(
+        self, cluster: Keyspace, cluster_id: int, backup: RestoreSource, locations: Callable[[], Sequence[str]]
+    ) -> None:
+        """Read the cluster's history, and then its older backups. An unreadable backup causes only a warning."""
+        live = self._read_live(cluster)
+        load_commit_times(self.history, cluster)
+        self.sources.append(cluster.name)
+        self._live_from = live.first
+        if live.first <= 1 or (self._since and self._since.first_revision(self.history.times) > live.first):
+            return
+        bases = []
+        for location in locations():
+            try:
+                bases += self._list(replace(backup, path=location), cluster_id, is_named=False)
+            except SnapshotRefused as error:
+                self.failures.append(error)
+                backup.warn(error.reason)
+        self._read_backups(bases)
+
+    def load_locations(self, backups: Sequence[RestoreSource], cluster: Keyspace, cluster_id: int) -> None:
+        """Read backups that may be of another cluster. Whatever the cluster lacks counts as deleted after them."""
+        is_named = len(backups) == 1
+        self._read_backups([base for one in backups for base in self._list(one, cluster_id, is_named=is_named)])
+        if not self.history.states:
+            raise self.failures[0] if self.failures else SnapshotRefused(reason="found no snapshot of that timeline")
+        self.add_present_state(cluster)
+
+    def load_snapshot(self, view: RevisionView, origin: SnapshotOrigin, path: str) -> None:
+        """Read the history that one snapshot contains."""
+        self.sources.append(path)
+        self.history.times.add_sighting(view.revision, origin.unix_time_s)
+        self._add_view(view, 0)
+
+    def add_present_state(self, cluster: Keyspace) -> None:
+        """Add the cluster's keys as a last state, after a gap. Its own revisions may be unrelated."""
+        revision = max(self.history.states[-1].last + 2, cluster.status().current_revision)
+        versions = self._scan(cluster, revision, all_versions=False)
+        self.history.add((one._replace(revision=revision) for one in versions), Span(revision, revision))
+        self.history.times.add_sighting(revision, time.time())
+
+    def require_only_damage(self) -> None:
+        """Raise the error of a backup that a retry or a private key could make readable."""
+        rewind.require_only_damage(self.failures)
+
+    def _concerns(self, key: bytes) -> bool:
+        if self._namespaces is None or not (parsed := parse_key(key)):
+            return key.startswith(self._prefixes)
+        # The Secrets of other namespaces show whether the encryption key has changed.
+        return parsed.namespace in self._namespaces or parsed.qualified_kind == "secrets"
+
+    def _read_live(self, cluster: Keyspace) -> Span:
+        last = cluster.status().current_revision
+        self.history.add(self._thinned(self._scan(cluster.at(last), last, all_versions=True)), Span(last, last))
+        states = Span(max(1, cluster.at(last).status().compact_revision), last)  # it may have advanced meanwhile
+        self.history.add((), states)
+        return states
+
+    def _scan(self, cluster: Keyspace, outlasted: int, *, all_versions: bool) -> Iterator[Version]:
+        for prefix in self._prefixes:
+            for one in cluster.scan(prefix, all_versions=all_versions):
+                if self._is_wanted(one.key):
+                    created = one.create_revision if one.version else 0
+                    yield Version(one.key, one.mod_revision, created, one.lease, one.value, outlasted)
+
+    def _thinned(self, versions: Iterable[Version]) -> Iterator[Version]:
+        held: dict[tuple[bytes, int], Version] = {}
+        for one in versions:
+            if self._keeps_all or not (one.create_revision and (one.lease or self._is_bookkeeping(one.key))):
+                yield one
+                continue
+            held[one.key, one.create_revision] = one
+            if len(held) >= _MAX_HELD_VERSIONS:
+                yield from held.values()
+                held.clear()
+        yield from held.values()
+
+    def _list(self, backup: RestoreSource, cluster_id: int, *, is_named: bool) -> list[_Base]:
+        inventory = BackupLister(backup.path, backup.identities).list()
+        for unreadable in inventory.unreadable:
+            backup.warn(unreadable.error.reason)
+        for one in named_snapshots(inventory):
+            timeline = inventory.timeline(one.origin.cluster_id)
+            inventory.timelines.setdefault(timeline.cluster_id, timeline).snapshots.append(one)
+        target = backup.target or RecoveryTarget()
+        if target.timeline is None and (cluster_id in inventory.timelines or not is_named):
+            target = RecoveryTarget(timeline=cluster_id)
+        timeline = choose_timeline(inventory, target) if is_named else inventory.timeline(target.timeline or 0)
+        reader = TimelineReader(inventory, timeline, backup.identities, backup.warn)
+        reader.failures = self.failures
+        if timeline.snapshots:
+            self.sources.append(f"the backups in {os.getcwd() if backup.path == '.' else backup.path}")
+        return [_Base(one, reader) for one in timeline.snapshots]
+
+    def _read_backups(self, bases: list[_Base]) -> None:
+        """Read each snapshot that adds something, with the archived changes that follow it."""
+        bases.sort(key=lambda one: one.snapshot.origin.index)
+        for snapshot, _ in bases:
+            if snapshot.has_trusted_time:
+                self.history.times.add_sighting(snapshot.summary.revision, snapshot.origin.unix_time_s)
+        since = self._since.first_revision(self.history.times) if self._since else 0
+        earlier = [one for one in bases if one.snapshot.summary.revision < since]
+        # Each location's archive is replayed from that location's own last snapshot before the period.
+        queue = sorted({one.reader: one for one in earlier}.values(), key=bases.index) + bases[len(earlier) :]
+        reached = -1
+        with progress_bar(_work(queue), "Reading the backups") as bar:
+            while queue:
+                base = queue.pop(0)
+                if _end_of(base) <= reached:
+                    continue
+                if (index := self._replay(base, bar.update)) is not None:
+                    reached = max(reached, index)
+                elif base in earlier:
+                    queue[:0] = [one for one in earlier[: earlier.index(base)] if one.reader is base.reader][-1:]
+
+    def _replay(self, base: _Base, advance: Callable[[int], None]) -> int | None:
+        """Return the log index that was reached; None if the snapshot is unusable."""
+        index, revision = None, 0
+        for stage in replay_history(base.reader, base.snapshot):
+            self._add_view(stage.view, revision)
+            self.history.times.add_commits(stage.commits)
+            advance(_ENTRIES_PER_SNAPSHOT if index is None else stage.log_index - index)
+            index, revision = stage.log_index, stage.view.revision
+        return index
+
+    def _add_view(self, view: RevisionView, known_revision: int) -> None:
+        # Where both have a revision, the cluster's history counts: a backup may be of a history that was abandoned.
+        states = Span(max(1, view.compact_revision), min(view.revision, self._live_from or view.revision))
+        if max(states.first, known_revision + 1) <= states.last:
+            read = partial(read_versions, view, self._is_wanted, states.last)
+            self.history.add(self._thinned(read(known_revision if known_revision >= states.first else 0)), states)
+
+
+def load_commit_times(history: MergedHistory, cluster: Keyspace) -> None:
+    """Add the times that the server's log has. A server of 0.5.0 reports none."""
+    now_s, revision = time.time(), cluster.status().current_revision
+    commits, index = [(1, 0.0)], 1
+    while index and commits[-1][0] <= revision:
+        page = cluster.read_page(ReadHistoryRequest(commits_from_log_index=index))
+        commits += ((one.revision, one.unix_s) for one in page.commits)
+        index = page.next_log_index
+    history.times.add_commits(commits)
+    # This machine's clock may be behind the cluster's.
+    history.times.add_sighting(revision, max(now_s, *(unix_s for number, unix_s in commits if number <= revision)))
+
+
+def _end_of(base: _Base) -> int:
+    chains = base.reader.timeline.segment_chains()
+    ends = (one.last_index for one in chains if one.continues_snapshot(base.snapshot))
+    return max(ends, default=base.snapshot.origin.index)
+
+
+def _work(bases: Iterable[_Base]) -> int:
+    total, reached = 0, -1
+    for base in bases:
+        if (end := _end_of(base)) > reached:
+            total, reached = total + _ENTRIES_PER_SNAPSHOT + end - base.snapshot.origin.index, end
+    return total

@@ -1,0 +1,57 @@
+"""``dqlite-py snapshot history``: list what was deleted or overwritten."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from dqlite_py.backup.encryption import AgeIdentities
+from dqlite_py.backup.restore import RestoreSource
+from dqlite_py.backup.targets import RecoveryTarget
+from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.cli.key_restore.options import KeyRestoreOptions, selection_options, validate_selection
+from dqlite_py.cli.service_backups import find_snapshot
+from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, warn
+
+
+@click.command("history")
+@click.argument("path", metavar="[SOURCE]", default="")
+@selection_options
+@click.option(
+    "--all", "with_routine", is_flag=True, help="Also list routine changes, such as Leases and status updates."
+)
+@TIMELINE_OPTION
+@IDENTITY_OPTION
+@DIRECTORY_OPTION
+@connection_and_output_options
+def history_command(
+    path: str,
+    with_routine: bool,
+    timeline: int | None,
+    identities: AgeIdentities,
+    directory: str,
+    endpoints: str,
+    tls: ClientTlsOptions,
+    output: str,
+    **selection: Any,
+) -> None:
+    """List deleted and overwritten keys, and how to bring them back.
+
+    The command reads the running cluster's history together with its backups, or else only SOURCE,
+    which is a snapshot, a backup directory, or s3://BUCKET/PREFIX. It changes nothing, and never
+    shows a value. See docs/restore-keys.md.
+
+    \b
+    Examples:
+      dqlite-py snapshot history --since 1h
+      dqlite-py snapshot history --namespace shop --object configmap/settings
+    """
+    # The other snapshot commands do not need these modules.
+    from dqlite_py.cli.key_restore.listing import list_history
+    from dqlite_py.cli.key_restore.past import open_past
+
+    validate_selection(options := KeyRestoreOptions(**selection))
+    backup = RestoreSource(path and find_snapshot(path, directory), RecoveryTarget(timeline=timeline), identities, warn)
+    with open_past(options, backup, directory, parse_endpoints(endpoints, tls)) as past:
+        list_history(past, with_routine=with_routine, as_json=output == "json")
