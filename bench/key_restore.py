@@ -48,7 +48,7 @@ def namespace_objects(namespace: str) -> Iterator[tuple[bytes, bytes]]:
         yield key_of(plural(kind), name, namespace).encode(), encode_object("v1", kind, pb.Object(metadata=metadata))
 
 
-def _load(client: EtcdClient, namespace: str) -> None:
+def load_namespace(client: EtcdClient, namespace: str) -> None:
     puts = (rpc.RequestOp(request_put=rpc.PutRequest(key=k, value=v)) for k, v in namespace_objects(namespace))
     while batch := list(islice(puts, MAX_TXN_OPS)):
         client.txn(rpc.TxnRequest(success=batch), STEP_TIMEOUT_S)
@@ -85,7 +85,7 @@ def main(*sizes: int) -> None:
         words = [str(Path(scratch, "saved.zip")), f"--endpoints={','.join(cluster.endpoints)}"]
         for keys in sorted(sizes or (10_000, 100_000)):
             for number in (0, *range(loaded, keys // OBJECTS_PER_NAMESPACE)):
-                _load(client, f"team-{number}")
+                load_namespace(client, f"team-{number}")
             loaded = keys // OBJECTS_PER_NAMESPACE
             subprocess.run([PROGRAM, "snapshot", "save", *words], check=True, stdout=subprocess.DEVNULL)
             _delete_namespace(client)

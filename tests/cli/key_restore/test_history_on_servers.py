@@ -1,0 +1,119 @@
+"""The history that is merged from real servers, snapshots and archives, compared with a model."""
+
+from __future__ import annotations
+
+import random
+import time
+from functools import partial
+from typing import NamedTuple
+
+import pytest
+
+from dqlite_py.backup.targets import parse_time
+from harness.mixed_versions import released_server
+from harness.processes import Cluster
+from harness.products import Dqlite, Options
+from harness.recovery import snapshot
+from tests.backup.archives import wait_recoverable
+from tests.cli.key_restore.memory_cluster import run_printed, run_restore
+from tests.cli.key_restore.test_key_restore_on_servers import KEYS, endpoints, forget_history, values
+
+pytestmark = pytest.mark.process
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))]
+CLOCK_ERROR_S = 1.0
+
+
+class Loss(NamedTuple):
+    revision: int
+    change: str
+    key: bytes
+    value: bytes
+    began_s: float
+    ended_s: float
+
+
+def write_randomly(client, rng, state, losses):
+    for key in rng.choices(KEYS[:12], k=rng.randint(5, 20)):
+        began_s, old = time.time(), state.pop(key, None)
+        if old and rng.random() < 0.5:
+            response = client.delete(key)
+        else:
+            response = client.put(key, state.setdefault(key, rng.randbytes(rng.randint(8, 3000))))
+        if old:
+            change = "overwritten" if key in state else "deleted"
+            losses.append(Loss(response.header.revision, change, key, old, began_s, time.time()))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_archive_has_every_change_across_compactions_and_leader_changes(tmp_path, capsys, seed):
+    rng, state, losses = random.Random(seed), {}, []
+    flags = ("--snapshot-changes=200ms", f"--snapshot-dir={tmp_path}", "--snapshot-count=20")
+    with Cluster(Dqlite(), 3, options=Options(extra=flags)) as servers:
+        words = endpoints(servers.start().members), f"--dir={tmp_path}"
+        wait_recoverable(servers.wait_leader(), tmp_path)
+        for number, event in enumerate(rng.sample(["compact", "snapshot", "kill"], 7, counts=[4, 2, 1])):
+            leader = servers.wait_leader()
+            write_randomly(leader.client, rng, state, losses)
+            if event == "compact":
+                leader.client.compact(leader.client.revision() - rng.randrange(5))
+            elif event == "snapshot":
+                run_restore(capsys, f"--name=s{number}", *words, command="save")
+            else:
+                leader.kill()
+                leader.restart()
+        wait_recoverable(leader := servers.wait_leader(), tmp_path)
+        run = partial(run_restore, capsys, "--prefix=a/", *words)
+        for row, loss in zip(run("-o", "json", command="history").changes, losses, strict=True):
+            assert (row["revision"], row["change"], row["key"].encode(), row["exists"]) == (
+                *loss[:3],
+                loss.key in state,
+            )
+            assert parse_time(row["earliest_time"]) - CLOCK_ERROR_S < loss.ended_s
+            assert parse_time(row["time"]) + CLOCK_ERROR_S > loss.began_s
+        for replace in (False, True, False, True):
+            chosen = losses[rng.randrange(len(losses)) :][: rng.randint(1, 25)]
+            deleted = {one.key: one.value for one in chosen if one.change == "deleted"}
+            overwritten = {one.key: one.value for one in reversed(chosen) if one.key in state}
+            state = state | overwritten | deleted if replace else deleted | state
+            report = run(
+                f"--since={chosen[0].revision}", f"--before={chosen[-1].revision + 1}", *["--replace"] * replace
+            )
+            assert values(leader.client) == state, report
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_with_only_snapshots_each_key_that_one_of_them_has_returns_or_is_named(tmp_path, capsys, seed):
+    rng, state, saved = random.Random(seed), {}, {}
+    with Cluster(Dqlite(), 1) as servers:
+        client, words = servers.start().members[0].client, (endpoints(servers.members), f"--dir={tmp_path}")
+        (tmp_path / "notes.zip").write_bytes(rng.randbytes(1000))
+        for number in range(4):
+            state[KEYS[-1]] = b"%d" % number
+            client.put(KEYS[-1], state[KEYS[-1]])
+            write_randomly(client, rng, state, losses := [])
+            name = rng.choice([(f"--name=s{number}", words[1]), (tmp_path / f"rescue{number}",)])
+            assert run_restore(capsys, *name, words[0], command="save").code == 0
+            saved |= {one.key: one.value for one in losses} | state
+            write_randomly(client, rng, state, [])
+            client.delete(KEYS[-1])
+            del state[KEYS[-1]]
+            client.compact(client.put(b"other", b"").header.revision, physical=True)
+        report = run_restore(capsys, "--prefix=a/", *words)
+        assert "gap" in report.errors
+        assert set(map(str.encode, report.listed("restored") + report.listed("missing"))) == saved.keys() - state.keys()
+        assert all(run_printed(capsys, one).code == 0 for one in reversed(report.commands))
+        assert values(client) == saved | state
+
+
+def test_the_backups_of_another_cluster_are_used_only_on_request(tmp_path, capsys):
+    with Cluster(Dqlite(), 1) as servers:
+        servers.start().members[0].client.put(b"a/1", b"theirs")
+        snapshot("save", f"--dir={tmp_path}", endpoints(servers.members))
+    with Cluster(released_server(), 1) as servers:
+        forget_history(client := servers.start().members[0].client)
+        run = partial(run_restore, capsys, "--prefix=a/", endpoints(servers.members))
+        assert (run(f"--dir={tmp_path}").code, values(client)) == (1, {})
+        assert (run(tmp_path).code, values(client)) == (0, {b"a/1": b"theirs"})
+        client.delete(b"a/1")  # a server of the previous release reports no times
+        assert run(f"--dir={tmp_path}").listed("restored") == ["a/1"]

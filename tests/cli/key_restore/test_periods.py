@@ -1,0 +1,213 @@
+"""Which deletions a restore undoes, what it names as missing, and what ``snapshot history`` lists."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from dqlite_py.cli.main import main
+from dqlite_py.status.formatting import format_timestamp
+from tests.cli.key_restore.memory_cluster import LEASE
+from tests.cli.key_restore.test_object_restore import (
+    SHOP,
+    TERMINATING,
+    TILL,
+    TILLS,
+    add,
+    add_till,
+    add_web,
+    delete_shop,
+    read,
+)
+
+
+@pytest.fixture(autouse=True)
+def _namespaces(cluster):
+    for name in ("kube-system", "shop", "shop-2"):
+        add(cluster, "Namespace", name)
+
+
+def pause(cluster):
+    """Let a minute pass, and return a time within it."""
+    cluster.now_s += 60
+    return format_timestamp(cluster.now_s - 30)
+
+
+def edit(cluster, path, text, kind="ConfigMap", **options):
+    return add(cluster, kind, path, labels={"text": text}, **options)
+
+
+def text_of(cluster, key):
+    return read(cluster, key).metadata.labels["text"]
+
+
+def test_other_deletions_stay_undone_and_are_named_with_their_commands(cluster):
+    keys, times = [add(cluster, "ConfigMap", f"shop/{name}") for name in "abc"], []
+    for key in keys:
+        times.append(pause(cluster))
+        cluster.delete(key)
+    assert cluster.restore("-n", "shop", "--dry-run").listed("restore") == ["configmaps/shop/c"]
+    report = cluster.restore("-n", "shop", "--since", times[1], "--before", times[2])
+    assert report.listed("missing") == ["configmaps/shop/a", "configmaps/shop/c"]
+    assert [cluster.follow(one).code for one in report.commands] == [0, 0]
+    assert cluster.commits == [[keys[1]], [keys[0]], [keys[2]]]
+
+
+def test_a_repeated_restore_does_not_reach_further_back(cluster):
+    revoked, settings = add(cluster, "RoleBinding", "shop/revoked"), add(cluster, "ConfigMap", "shop/a")
+    for key in (revoked, settings):
+        pause(cluster)
+        cluster.delete(key)
+    assert [cluster.restore("-n", "shop").code for _ in range(2)] == [0, 0]
+    assert cluster.commits == [[settings]]
+
+
+def test_a_slow_cascade_is_one_deletion_and_each_object_has_its_last_version(cluster):
+    owner = add(cluster, "Deployment", "shop/web")
+    edit(cluster, "shop/password", "expired", "Secret", owner=owner)
+    add(cluster, "Namespace", "shop", **TERMINATING)
+    secret = edit(cluster, "shop/password", "renewed", "Secret", owner=owner)
+    for key in (secret, owner, SHOP):
+        pause(cluster)
+        cluster.delete(key)
+    assert len({one["time"] for one in cluster.history("-o", "json").changes if one["change"] == "deleted"}) == 1
+    assert len(cluster.restore("-n", "shop").listed("restored")) == 3
+    assert text_of(cluster, secret) == "renewed"
+
+
+def test_a_manifest_that_deletes_its_namespace_last_returns_and_names_its_cluster_wide_objects(cluster):
+    unrelated, role = add(cluster, "ClusterRole", "old"), add(cluster, "ClusterRole", "system:shop")
+    settings, job = add(cluster, "ConfigMap", "shop/a"), add(cluster, "Job", "shop/b")
+    cluster.delete(unrelated)
+    pause(cluster)
+    cluster.delete(role, settings)
+    add(cluster, "Job", "shop/b", fields={"status": {"conditions": [{"type": "Failed", "status": "True"}]}})
+    delete_shop(cluster)
+    report = cluster.restore("-n", "shop")
+    assert report.listed("missing") == ["clusterroles/system:shop"]
+    cluster.follow(*report.commands)
+    assert cluster.commits == [[SHOP, settings, job], [role]]
+
+
+def test_an_earlier_namespace_of_the_same_name_contributes_nothing(cluster):
+    edit(cluster, "shop/a", "first")
+    add(cluster, "ConfigMap", "shop/b")
+    delete_shop(cluster)
+    add(cluster, "Namespace", "shop", uid="second")
+    cluster.delete(key := edit(cluster, "shop/a", "second"))
+    assert cluster.restore("-n", "shop").listed("missing") == ["configmaps/shop/b"]
+    assert text_of(cluster, key) == "second"
+
+
+def test_a_namespace_that_was_deleted_after_the_period_returns_only_as_a_dependency(cluster):
+    cluster.delete(first := add(cluster, "ConfigMap", "shop/a"))
+    add(cluster, "ConfigMap", "shop/b")
+    before = pause(cluster)
+    delete_shop(cluster)
+    assert cluster.restore("-n", "shop", "--before", before).listed("missing") == ["configmaps/shop/b"]
+    assert cluster.commits == [[SHOP, first]]
+
+
+def test_an_uninstallation_begins_with_helms_mark(cluster):
+    def record(number, status):
+        labels = {"owner": "helm", "name": "web", "status": status, "version": str(number)}
+        return add(cluster, "Secret", f"shop/sh.helm.release.v1.web.v{number}", labels=labels)
+
+    annotations = {"meta.helm.sh/release-name": b"web", "meta.helm.sh/release-namespace": b"shop"}
+    keys = [
+        add(cluster, "ConfigMap", "shop/a", annotations=annotations),
+        record(2, "deployed"),
+        record(1, "superseded"),
+    ]
+    before = cluster.state()
+    record(2, "uninstalling")
+    for key in keys:
+        pause(cluster)
+        cluster.delete(key)
+    assert (cluster.restore("-n", "shop").code, cluster.state()) == (0, before)
+
+
+def test_routine_changes_are_hidden_and_do_not_hide_an_accident(cluster):
+    *_, pod = add_web(cluster)
+    cluster.delete(secret := edit(cluster, "shop/password", "swordfish", "Secret"))
+    pause(cluster)
+    cluster.put(event := b"/registry/events/shop/e", b"", LEASE)
+    leases = [edit(cluster, "shop/leader", holder, "Lease") for holder in "abc"]
+    cluster.delete(pod, event, leases[0])
+    assert [one["key"] for one in cluster.history("-o", "json").changes] == [secret.decode()]
+    assert len(cluster.history("-o", "json", "--all").changes) == 6
+    reports = [cluster.history("--all"), cluster.history("--all", "-o", "json"), cluster.restore("-n", "shop")]
+    assert (cluster.commits, "swordfish" in repr(reports)) == ([[secret]], False)
+
+
+def test_an_overwritten_object_returns_to_each_listed_version(cluster):
+    for text in ("first", "second", "third"):
+        key, other = edit(cluster, "shop/a", text), edit(cluster, "shop/ab", text)
+    rows = cluster.history("-n", "shop", "--object=cm/a", "-o", "json").changes
+    offer = cluster.restore("-n", "shop", "--object=cm/a", "--replace")
+    assert (offer.code, offer.commands[::-1]) == (1, [one["command"] for one in rows])
+    for row, text in zip(rows, ("first", "second"), strict=True):
+        assert (cluster.follow(row["command"]).code, text_of(cluster, key)) == (0, text)
+    assert text_of(cluster, other) == "third"
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        ("-n shop -n shop-2 -n shop", 0),
+        ("-n shop -n shop-2 --object cm/a --object configmap/a --object cm/b", 0),
+        ("--prefix /registry/configmaps/shop/ --prefix /registry/configmaps/shop-2/", 0),
+        ("-n typo -n shop -n shop-2", 1),
+    ],
+)
+@pytest.mark.parametrize("has_revision", [False, True])
+def test_repeated_selections_add_up(cluster, words, code, has_revision):
+    keys = [add(cluster, "ConfigMap", path) for path in ("shop/a", "shop-2/b")]
+    before, state = cluster.state(), [f"--revision={cluster.writer.revision}"] * has_revision
+    for key in keys:
+        pause(cluster)
+        cluster.delete(key)
+    assert (cluster.restore(*words.split(), *state).code, cluster.state()) == (code, before)
+
+
+def test_a_custom_resource_is_found_by_its_short_name(cluster):
+    add_till(cluster)
+    definition = json.loads(cluster.state()[TILLS])
+    definition["spec"]["names"]["shortNames"] = ["tl"]
+    cluster.put(TILLS, json.dumps(definition).encode())
+    cluster.delete(TILL)
+    assert (cluster.restore("-n", "shop", "--object=tl/one").code, cluster.commits) == (0, [[TILL]])
+
+
+def test_a_time_within_the_history_needs_no_archive(cluster):
+    cluster.put(b"k", b"then")
+    until = pause(cluster)
+    cluster.put(b"k", b"now")
+    assert (cluster.restore("--prefix=k", "--replace", "--until", until).code, cluster.state()[b"k"]) == (0, b"then")
+
+
+def test_a_deletion_of_unknown_age_does_not_count_as_recent(cluster):
+    cluster.delete(key := add(cluster, "ConfigMap", "shop/a"))
+    cluster.commit_times.clear()
+    assert (cluster.restore("-n", "shop", "--since=1h").code, cluster.commits) == (1, [])
+    cluster.follow(*cluster.history("--since=1h").commands)
+    assert cluster.commits == [[key]]
+
+
+@pytest.mark.parametrize("key", [b"$(false) 'a' `b`", b"\xff\x1b[2J\n'1\\", b"--replace"])
+def test_a_key_stays_text_in_the_table_and_in_a_shell(cluster, key):
+    cluster.put(key, b"")
+    cluster.delete(key)
+    report = cluster.history("--prefix", os.fsdecode(key))
+    assert all(line.isprintable() for line in report.output.split("\n"))
+    words = subprocess.check_output(["bash", "-c", rf"printf '%s\0' {report.commands[0]}"]).split(b"\0")
+    assert (main(list(map(os.fsdecode, words[1:-1]))), cluster.commits) == (0, [[key]])
+
+
+def test_the_help_groups_the_options_and_names_the_other_restore(cluster):
+    text = " ".join(cluster.restore("--help").output.split())
+    assert "service restore" in text
+    assert "One SQL database: --database" in text
