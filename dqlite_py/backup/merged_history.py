@@ -41,6 +41,7 @@ class MergedHistory:
         self.session = session
         self.times = RevisionTimes(session)
         self.states: list[Span] = []  # the revisions whose states are known, in order
+        self.undated_revision = 0  # versions with this revision were written at any time in the last gap
         session.execute("CREATE TABLE versions(key, revision, create_revision, lease, outlasted, value)")
         session.execute("CREATE UNIQUE INDEX versions_key ON versions(key, revision)")
 
@@ -58,6 +59,18 @@ class MergedHistory:
             else:
                 merged.append(one)
         self.states = merged
+
+    def discard_contradictions(self, trusted: Span) -> bool:
+        """Delete the versions that cannot have led to the last part, and return whether there were any.
+
+        The versions of that part, and only those, must have outlasted ``trusted.last``.
+        """
+        query = """DELETE FROM versions WHERE rowid IN (SELECT versions.rowid FROM
+            (SELECT key, max(revision) AS kept, create_revision AS created FROM versions
+                WHERE outlasted = :last AND revision <= :first GROUP BY key)
+            CROSS JOIN versions USING (key) WHERE created AND revision > kept AND outlasted < :last
+            ) RETURNING 1"""
+        return bool(list(self.session.execute(query, trusted._asdict())))
 
     @property
     def gaps(self) -> list[Span]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -58,18 +59,18 @@ class RevisionTimes:
 
     def first_possibly_since(self, unix_s: float) -> int:
         """Return the lowest revision that may have been committed at or after a time."""
-        return self._row("unix_s < ? ORDER BY last DESC", unix_s)[0] + 1
+        following = self._row("unix_s >= ? ORDER BY last, first", unix_s)[1] or math.inf  # a clock may go back
+        return self._row("last < ? AND unix_s < ? ORDER BY last DESC", following, unix_s)[0] + 1
 
     def first_certainly_since(self, unix_s: float) -> int | None:
-        """Return the lowest revision that is known not to have been committed before a time, if any."""
-        last_before = self.first_possibly_since(unix_s) - 1
+        """Return the lowest revision from which on none was committed before a time, if one is known."""
+        last_before = self._row("unix_s < ? ORDER BY last DESC", unix_s)[0]
         return self._row("last >= ? AND unix_s >= ? ORDER BY last, first", last_before, unix_s)[1] or None
 
     def current_at(self, unix_s: float) -> int | None:
         """Return the revision that was current at a time; None if that is unknown, or the time occurred twice."""
         following = self.first_possibly_since(unix_s)
-        is_certain = following == self._row("unix_s >= ? ORDER BY last, first", unix_s)[1]
-        return following - 1 if is_certain else None
+        return following - 1 if following == self.first_certainly_since(unix_s) else None
 
     def _row(self, clause: str, *values: float) -> tuple[int, int, float | None]:
         rows = list(self._session.execute(_FIRST_ROW.format(clause), values))

@@ -13,10 +13,18 @@ from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import Keyspace
 from dqlite_py.cli.key_restore.periods import ALWAYS
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.kubernetes import DEFINITIONS, K3S_BOOTSTRAP_PREFIX, SYSTEM_NAMESPACE_KEY, prefix_of
+from dqlite_py.kubernetes import (
+    DEFINITIONS,
+    K3S_BOOTSTRAP_PREFIX,
+    SYSTEM_NAMESPACE_KEY,
+    VOLUMES,
+    parse_object,
+    prefix_of,
+)
 from dqlite_py.kv.store import OPEN_RANGE_END
 from dqlite_py.pb.restore_pb2 import ReadHistoryRequest, ReadHistoryResponse
 
+_VOLUMES: Final = prefix_of(VOLUMES)
 _PAGE_BYTES: Final = 1 << 20
 _ROW_OVERHEAD_BYTES: Final = 200
 _IN_PERIOD: Final = "first <= :last AND last >= :first"
@@ -26,12 +34,13 @@ _STATE: Final = "SELECT key, max(revision) AS found FROM versions WHERE {range} 
 _UNDOING: Final = f"""SELECT key, coalesce(max(version) FILTER (WHERE is_deletion), min(version)) AS found
     FROM changes INDEXED BY changes_key WHERE {{range}} AND {_IN_PERIOD} AND CASE WHEN is_deletion
         THEN :with_routine OR is_leased OR NOT is_routine
-        ELSE NOT is_routine AND version <= :newest_overwritten AND (:revives OR NOT is_missing) END
+        ELSE NOT is_routine AND edited < :first AND (:revives OR NOT is_missing) END
     GROUP BY key"""
 _CONTEXT: Final = f"""SELECT key, coalesce(
         (SELECT max(version) FROM changes WHERE key = known.key AND is_deletion AND NOT is_routine AND {_IN_PERIOD}),
         (SELECT min(version) FROM changes WHERE key = known.key AND is_deletion AND first > :last
             AND (SELECT create_revision FROM versions WHERE key = known.key AND revision = version) <= :last),
+        (SELECT max(version) FROM changes WHERE key = known.key AND is_deletion AND instr(key, :volumes) = 1),
         (SELECT iif(min(version) IS NULL, newest, 0) FROM changes
             WHERE key = known.key AND is_deletion AND version >= newest AND first <= :last)
     ) AS found
@@ -55,7 +64,8 @@ class ChangeLog:
         session.execute(f"CREATE TABLE changes({', '.join(Change._fields)}); CREATE TABLE missing(key PRIMARY KEY)")
         changes = finder.find(history.versions(), lambda key: session.execute("INSERT INTO missing VALUES (?)", (key,)))
         session.executemany(f"INSERT INTO changes VALUES ({', '.join('?' * len(Change._fields))})", changes)
-        session.execute("CREATE INDEX changes_key ON changes(key); CREATE INDEX changes_first ON changes(first, key)")
+        session.execute("CREATE INDEX changes_key ON changes(key, version)")
+        session.execute("CREATE INDEX changes_first ON changes(first, key)")
         session.execute("UPDATE changes SET is_missing = 1 WHERE key IN missing")
 
     def resolve(self, selection: Selection) -> Selection:
@@ -75,18 +85,19 @@ class ChangeLog:
         is_last = "version = (SELECT max(version) FROM changes AS later WHERE later.key = changes.key)"
         return self._select(f"is_missing AND is_deletion AND NOT is_minor AND {is_last} ORDER BY first, key", ALWAYS)
 
-    def undoing(self, period: Span, *, with_routine: bool, revives: bool, newest_overwritten: int) -> Keyring:
+    def undoing(self, period: Span, *, with_routine: bool, revives: bool) -> Keyring:
         """Return each key that was deleted in a period in its last version, and each overwritten one in its first.
 
-        An overwritten key is left out if it is missing now, unless ``revives`` is set, or if its version is newer than
-        the revision ``newest_overwritten``.
+        An overwritten key is left out if it is missing now, unless ``revives`` is set, or if it was created in the
+        period.
         """
-        return self._view(
-            _UNDOING, period, with_routine=with_routine, revives=revives, newest_overwritten=newest_overwritten
-        )
+        return self._view(_UNDOING, period, with_routine=with_routine, revives=revives)
 
     def context(self, period: Span) -> Keyring:
-        """Return the keys that existed during a period. Those deleted since its start have their last version."""
+        """Return the keys that existed during a period. Those deleted since its start have their last version.
+
+        So have all deleted volumes, because the deletion of a volume waits for that of its claim.
+        """
         return self._view(_CONTEXT, period)
 
     def _select(self, clause: str, period: Span) -> Iterator[Change]:
@@ -112,11 +123,12 @@ class ChangeLog:
         return Keyspace(partial(self._read_page, query, values), self.name)
 
     def _read_page(self, query: str, values: Mapping[str, int], request: ReadHistoryRequest) -> ReadHistoryResponse:
+        end = request.range_end or request.key + b"\0"
         in_range = "key >= :key AND instr(key, :part)" + " AND key < :end" * (request.range_end != OPEN_RANGE_END)
         rows = self._session.execute(
             f"SELECT key, revision, create_revision, lease, value FROM ({query.format(range=in_range)} ORDER BY key "
             "LIMIT -1) CROSS JOIN versions USING (key) WHERE revision = found AND create_revision",
-            {**values, "key": request.key, "part": request.substring, "end": request.range_end or request.key + b"\0"},
+            {**values, "key": request.key, "part": request.substring, "end": end, "volumes": _VOLUMES},
         )
         page, size_bytes = ReadHistoryResponse(), 0
         for key, revision, created, lease, value in rows:
@@ -124,7 +136,20 @@ class ChangeLog:
                 page.next_key = key
                 break
             page.versions.add(
-                key=key, mod_revision=revision, create_revision=created, version=1, lease=lease, value=value
+                key=key,
+                mod_revision=revision,
+                create_revision=created,
+                version=1,
+                lease=lease,
+                value=_revived(key, value),
             )
             size_bytes += _ROW_OVERHEAD_BYTES + len(key) + len(value)
         return page
+
+
+def _revived(key: bytes, value: bytes) -> bytes:
+    """A volume returns in its very last version, which may have a deletion timestamp."""
+    if key.startswith(_VOLUMES) and (volume := parse_object(value)) and volume.is_terminating:
+        volume.cancel_deletion()
+        return volume.value
+    return value

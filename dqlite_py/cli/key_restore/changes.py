@@ -12,12 +12,24 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from dqlite_py.backup.merged_history import MergedHistory, Span, Version
-from dqlite_py.kubernetes import CLAIMS, VOLUMES, ObjectKey, StoredObject, is_internal, parse_key, prefix_of
+from dqlite_py.kubernetes import (
+    CLAIMS,
+    VOLUMES,
+    ObjectKey,
+    StoredObject,
+    encryption_header,
+    is_internal,
+    parse_key,
+    prefix_of,
+)
 
 _NEVER: Final = sys.maxsize
 _LEASES: Final = prefix_of("leases")
+_CLAIMS: Final = prefix_of(CLAIMS)
+_VOLUMES: Final = prefix_of(VOLUMES)
+_PRUNING_REVISIONS: Final = 50  # Helm deletes its oldest record just before it adds one
 _EDITED_BY_CONTROLLERS: Final = (CLAIMS, VOLUMES, "nodes", "pods")
-_RELEASE_RECORD: Final = "sh.helm.release.v1."
+RELEASE_RECORD: Final = "sh.helm.release.v1."
 _RELEASE_ANNOTATIONS: Final = ("meta.helm.sh/release-namespace", "meta.helm.sh/release-name")
 
 
@@ -33,7 +45,7 @@ class Change(NamedTuple):
     is_minor: bool  # it is routine, or the object is not one that a user declares
     is_leased: bool
     is_uncertain: bool  # a later version may have been lost in a gap
-    edited: int = 0  # for a deletion, the revision of the key's last write that was not routine
+    edited: int = 0  # the revision of the key's previous write that was not routine
     is_missing: bool = False  # the key does not exist now, or is being deleted
 
 
@@ -46,8 +58,19 @@ class _Deletion:
     names: list[str]
     parents: list[str]
     release: str = ""  # set if this is the mark with which `helm uninstall` begins
+    record_of: str = ""  # the release, if the object is one of Helm's records
+    is_superseded: bool = False
+    is_gone: bool = False
     ended: int = _NEVER
     returned: int = _NEVER
+
+    def advance(self, at: Span, new: _Parsed | None) -> None:
+        """Account for a version of the object that is being deleted, or for its tombstone."""
+        if new and new.version.key.startswith(_VOLUMES) and not self.is_gone:  # its policy may have become Retain
+            self.change = self.change._replace(version=new.version.revision)
+        self.is_gone |= new is None
+        if new is None or new.release_status == "uninstalled":
+            self.ended = min(self.ended, at.last)
 
     def causes(self, other: _Deletion, name: str) -> bool:
         until = self.ended if name == self.release else self.returned  # Helm may leave an object behind
@@ -65,14 +88,28 @@ class ChangeFinder:
     def __init__(self, history: MergedHistory, parse: Callable[[bytes], StoredObject | None] | None) -> None:
         self._gaps = history.gaps
         self._oldest_revision = history.states[0].first
+        self._undated_revision = history.undated_revision
         self._parse = parse
+        self._records: defaultdict[str, set[tuple[int, bytes]]] = defaultdict(set)  # by release: revisions and keys
         self._deletions: list[_Deletion] = []
 
     def find(self, versions: Iterable[Version], on_missing: Callable[[bytes], object]) -> Iterator[Change]:
         """Yield the changes in no particular order, and report the keys that are missing at the end."""
         for key, own in groupby(versions, lambda one: one.key):
             yield from self._of_key(key, own, on_missing)
-        yield from _dated_by_their_causes(self._deletions)
+        obsolete = {one for one in self._deletions if one.record_of and self._end_at_next_record(one)}
+        for deletion, change in _dated_by_their_causes(self._deletions):
+            yield change._replace(is_routine=True, is_minor=True) if deletion in obsolete else change
+
+    def _end_at_next_record(self, one: _Deletion) -> bool:
+        """Account for Helm's next operation on a release. Return whether that has made a mark obsolete."""
+        records, at = self._records[one.record_of], one.change.last
+        known = {key for created, key in records if created <= at}
+        following = min((created for created, key in records if key not in known), default=_NEVER)
+        one.ended, one.returned = min(one.ended, following), min(one.returned, following)
+        if one.is_superseded and following - at <= _PRUNING_REVISIONS:
+            one.change = one.change._replace(is_routine=True, is_minor=True)
+        return following != _NEVER and not one.is_gone
 
     def _of_key(self, key: bytes, own: Iterable[Version], on_missing: Callable[[bytes], object]) -> Iterator[Change]:
         name = parse_key(key) if self._parse else None
@@ -84,11 +121,14 @@ class ChangeFinder:
             old = old if at.last > self._oldest_revision else None  # a compaction has yet to remove it
             if new and not new.is_ending:
                 is_routine = old is not None and _is_routine_edit(name, old, new)
-                edited = edited if is_routine else at.last if old or not name else new.version.create_revision
+                if name and new.release_status:
+                    self._records[_release_of(name, new)].add((new.version.create_revision, key))
                 if old:
-                    yield self._change(old, at, is_routine=is_routine)
+                    yield self._change(old, at, is_routine=is_routine)._replace(edited=edited)
                 elif deletion:
                     deletion.ended, deletion.returned = min(deletion.ended, at.last), at.last
+                if not is_routine:
+                    edited = at.last if old or not name else new.version.create_revision
                 old, deletion = new, None
                 continue
             if old:
@@ -97,8 +137,8 @@ class ChangeFinder:
                     self._deletions.append(deletion := _deletion_of(name, change, old, new))
                 else:
                     yield change
-            if deletion and (new is None or new.release_status == "uninstalled"):
-                deletion.ended = min(deletion.ended, at.last)
+            if deletion:
+                deletion.advance(at, new)
             old = None
         if old is None:
             on_missing(key)
@@ -111,7 +151,7 @@ class ChangeFinder:
             if gap and (one.create_revision or gap.last < one.revision):
                 yield gap, None
             live = one if one.create_revision else None
-            yield Span(one.revision, one.revision), live
+            yield self._gaps[-1] if one.revision == self._undated_revision else Span(one.revision, one.revision), live
         if live and (gap := self._fatal_gap(live)):
             yield gap, None
 
@@ -143,16 +183,23 @@ class _Parsed:
 
 
 def _is_routine_edit(name: ObjectKey | None, old: _Parsed, new: _Parsed) -> bool:
-    if name and (name.qualified_kind in _EDITED_BY_CONTROLLERS or name.name.startswith(_RELEASE_RECORD)):
+    if name and (name.qualified_kind in _EDITED_BY_CONTROLLERS or name.name.startswith(RELEASE_RECORD)):
         return True
     if old.version.value == new.version.value:
         return old.version.lease == new.version.lease
+    if name and not (old.content and new.content):  # a rotation of the encryption key rewrites all Secrets
+        return encryption_header(old.version.value) != encryption_header(new.version.value)
     try:
         return new.is_managed or bool(
             old.content and new.content and old.content.declaration() == new.content.declaration()
         )
     except DecodeError:
         return False
+
+
+def _release_of(name: ObjectKey, record: _Parsed) -> str:
+    assert record.content is not None
+    return f"release {name.namespace}/{record.content.metadata.labels.get('name')}"
 
 
 def _deletion_of(name: ObjectKey, change: Change, old: _Parsed, new: _Parsed | None) -> _Deletion:
@@ -164,7 +211,8 @@ def _deletion_of(name: ObjectKey, change: Change, old: _Parsed, new: _Parsed | N
     if all(parts := [content.metadata.annotations.get(one, b"") for one in _RELEASE_ANNOTATIONS]):
         deletion.parents.append(f"release {b'/'.join(parts).decode(errors='replace')}")
     if old.release_status:
-        release = f"release {name.namespace}/{content.metadata.labels.get('name')}"
+        release = deletion.record_of = _release_of(name, old)
+        deletion.is_superseded = old.release_status == "superseded"
         deletion.parents.append(f"records of {release}")
         if new and new.release_status != old.release_status:
             deletion.release = release
@@ -172,7 +220,7 @@ def _deletion_of(name: ObjectKey, change: Change, old: _Parsed, new: _Parsed | N
     return deletion
 
 
-def _dated_by_their_causes(deletions: Sequence[_Deletion]) -> Iterator[Change]:
+def _dated_by_their_causes(deletions: Sequence[_Deletion]) -> Iterator[tuple[_Deletion, Change]]:
     by_name: defaultdict[str, list[_Deletion]] = defaultdict(list)
     for one in deletions:
         for name in one.names:
@@ -187,10 +235,15 @@ def _dated_by_their_causes(deletions: Sequence[_Deletion]) -> Iterator[Change]:
     for origin in sorted(deletions, key=lambda one: (one in caused, one.change.first, one.change.is_routine)):
         start, pending = origin.change, [origin]
         while pending:
-            if (one := pending.pop()) not in done:
+            one = pending.pop()
+            has_data = one.change.key.startswith(_CLAIMS) and not one.change.is_routine  # a scale-down can delete it
+            if one not in done and not (has_data and start.is_routine):
                 done.add(one)
                 pending += effects.get(one, ())
                 is_minor = one.change.is_minor or start.is_routine
-                yield one.change._replace(
-                    first=start.first, last=start.last, is_routine=start.is_routine, is_minor=is_minor
+                yield (
+                    one,
+                    one.change._replace(
+                        first=start.first, last=start.last, is_routine=start.is_routine, is_minor=is_minor
+                    ),
                 )

@@ -16,11 +16,11 @@ from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import RestoreRefused
 from dqlite_py.cli.key_restore.past import Past
 from dqlite_py.cli.key_restore.periods import ALWAYS, describe_time, period_between, period_options, time_of
-from dqlite_py.cli.key_restore.report import Report, describe_change_time, label_of, say, warn_of_gaps
+from dqlite_py.cli.key_restore.report import Report, describe_change_time, label_of, say, warn_of_gaps, warn_of_start
 from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.sources import Source, find_state
-from dqlite_py.cli.key_restore.undo import Undo, deleted_along, find_undo, span_of
+from dqlite_py.cli.key_restore.undo import Undo, context_of, deleted_along, find_undo, span_of
 from dqlite_py.kubernetes import DEFINITIONS, ObjectKey, prefix_of
 from dqlite_py.pb.kv_pb2 import KeyValue
 from dqlite_py.system.escaping import printable
@@ -57,7 +57,7 @@ def restore_keys(past: Past) -> None:
     """
     has_target = past.target.unix_s is not None or past.target.revision
     if not (has_target or (past.snapshot and not past.options.has_period)):
-        _undo(past)
+        _undo(past, past.selections)
         return
     source = find_state(past)
     state = Keyring(source.keyspace, past.tokens)
@@ -66,39 +66,40 @@ def restore_keys(past: Past) -> None:
         for one in past.selections
     ]
     present = [one for one in selections if one.exists(state)]
-    if not (present or has_target):
-        _undo(past)
-        return
     if present:
-        _restore_state(past, source, present, selections if not has_target else ())
-    if absent := _unserved(selections, present):
+        _restore_state(past, source, present, searches=not has_target)
+    if (absent := _unserved(selections, present)) and not has_target:
+        _undo(past, absent)
+    elif absent:
         problem = "is missing or already terminating" if absent[0].kind else "has no keys"
         raise RestoreRefused(reason=f"{absent[0]} {problem} at {source}. Check the name, or use another source")
 
 
-def _restore_state(past: Past, source: Source, present: Sequence[Selection], searched: Sequence[Selection]) -> None:
-    """Restore one state. A snapshot may be from after the accident, so name what it lacks of ``searched``."""
-    log = past.read_changes(to_present=False)[0] if searched else None
+def _restore_state(past: Past, source: Source, present: Sequence[Selection], *, searches: bool) -> None:
+    """Restore one state. A snapshot may be from after the accident, so ``searches`` names what it lacks."""
+    log = past.read_changes(to_present=False)[0] if searches else None
     click.echo(printable(f"Source: {source}, {source.age}"))
     state, report = Keyring(source.keyspace, past.tokens), Report(past.options)
     _execute(past, _Chosen([(one, state) for one in present]), state, str(source), "the command", report)
-    for selection in searched:
+    for selection in present if searches else ():
         assert log is not None
         missing = (one for one in log.missing() if selection.matches(one.key) and not past.cluster.get(one.key))
         report.list_missing(log, missing, [selection])
     report.finish()
 
 
-def _undo(past: Past) -> None:
+def _undo(past: Past, selections: Sequence[Selection]) -> None:
     options, report = past.options, Report(past.options)
-    # The deletion that a snapshot file is asked for precedes it.
-    log, loader = past.read_changes(to_present=options.has_period)
+    log, loader = past.read_changes()
     period = period_between(options.since, options.before, log.times) if options.has_period else None
-    found = {one: find_undo(log, one, period, replace=options.replace) for one in map(log.resolve, past.selections)}
+    found = {one: find_undo(log, one, period, replace=options.replace) for one in map(log.resolve, selections)}
     undos = [one for one in found.values() if one]
     absent = _unserved(list(found), [one.selection for one in undos])
     if absent or any(one.is_uncertain for one in undos) or (period and period.first <= log.known.first):
         loader.require_only_damage()
+    if loader.failures:
+        say("Warning: the changes in the backups that could not be read are neither restored nor listed.")
+    _warn_of_unknown_changes(log, undos, period)
     if undos:
         _require_dates(past, log, undos)
         _execute_undos(past, log, undos, report)
@@ -106,8 +107,7 @@ def _undo(past: Past) -> None:
         missing = (one for one in log.missing() if selection.matches(one.key))
         outside = (one for one in missing if not (undo and _is_undone(undo, one.key, one.first)))
         report.list_missing(log, outside, [selection])
-    for undo in undos:
-        report.list_missing(log, deleted_along(log, undo))
+    report.list_missing(log, deleted_along(log, undos))
     for selection in absent:
         _offer_versions(log, selection, period or ALWAYS)
     if undos:
@@ -126,14 +126,23 @@ def _unserved(selections: Sequence[Selection], served: Sequence[Selection]) -> l
     return [one for one in selections if (one.prefix, one.kind, one.name) not in names]
 
 
+def _warn_of_unknown_changes(log: ChangeLog, undos: Sequence[Undo], period: Span | None) -> None:
+    starts = [one.period.first for one in undos]
+    warn_of_start(log, period or ALWAYS)
+    if period or any(one.is_uncertain for one in undos):
+        warn_of_gaps(log, period or Span(min(starts), log.known.last))
+
+
 def _require_dates(past: Past, log: ChangeLog, undos: Sequence[Undo]) -> None:
-    first, since = min(one.first for one in undos), past.options.since
-    if since and since.unix_s is not None and log.times.of(first.first).earliest_unix_s is None:
-        raise RestoreRefused(
-            reason=f"cannot tell whether {label_of(log, first)} was changed in the period, because no time is known "
-            f"for revision {first.first}. Pass a revision to --since; `{CommandLines().history(past.selections)}` "
-            "lists them"
-        )
+    """Refuse a change that may be outside a period of times. A gap has had its warning."""
+    since_s, before_s = (bound and bound.unix_s for bound in (past.options.since, past.options.before))
+    for one in (end for undo in undos for end in (undo.first, undo.last) if not end.is_uncertain):
+        earliest_s, latest_s = log.times.of(one.first)
+        if (since_s and (earliest_s or 0) < since_s) or (before_s and (latest_s or before_s) >= before_s):
+            raise RestoreRefused(
+                reason=f"cannot tell whether the change of {label_of(log, one)} {describe_change_time(log, one)} is in "
+                f"the period. Pass revisions instead of times; `{CommandLines().history(past.selections)}` lists them"
+            )
 
 
 def _execute_undos(past: Past, log: ChangeLog, undos: Sequence[Undo], report: Report) -> None:
@@ -142,17 +151,19 @@ def _execute_undos(past: Past, log: ChangeLog, undos: Sequence[Undo], report: Re
         what = "the changes" if past.options.has_period else "the latest deletions"
         when, words = describe_time(time_of(one.changed, log.times)), " ".join(period_options(one.period))
         click.echo(printable(f"Period: {what} of {one.selection}, {when} ({words})"))
-    changed = Span(min(one.changed.first for one in undos), max(one.changed.last for one in undos))
-    if any(one.is_uncertain for one in undos):
-        warn_of_gaps(log, changed)
     # Without a period, any further deletion would make a repeated command choose another one.
-    whole = Span(changed.first, max(one.period.last for one in undos))
+    whole = Span(min(one.period.first for one in undos), max(one.period.last for one in undos))
     repetition = f"the command with {' '.join(period_options(whole))}"
     if not past.options.has_period and undos[1:]:
         repetition = "the command for each selection, with the options in its line 'Period'"
     name = f"the versions before revisions {whole.first} to {whole.last} in {log.name}"
     _execute(
-        past, _Chosen([(one.selection, one.versions) for one in undos]), log.context(changed), name, repetition, report
+        past,
+        _Chosen([(one.selection, one.versions) for one in undos]),
+        log.context(context_of(log, undos)),
+        name,
+        repetition,
+        report,
     )
 
 
@@ -176,13 +187,11 @@ def _offer_versions(log: ChangeLog, selection: Selection, period: Span) -> None:
 
 
 def _nothing_found(log: ChangeLog, absent: Sequence[Selection], *, has_period: bool) -> RestoreRefused:
-    where = "in that period" if has_period else f"since revision {log.known.first}"
-    if not has_period:
-        where += f", which was written {describe_time(log.times.of(log.known.first))}"
+    where = " in that period" * has_period
     is_unscoped = any(one.is_object and not one.namespace for one in absent)
     hint = "pass --namespace if the object was not in 'default', " * is_unscoped
     return RestoreRefused(
-        reason=f"found no deletion of {' or '.join(map(str, absent))} in {log.name} {where}. Check the name with "
+        reason=f"found no deletion of {' or '.join(map(str, absent))} in {log.name}{where}. Check the name with "
         f"`dqlite-py snapshot history`, {hint}name other backups with --dir or --timeline, or select a state with a "
         "snapshot file, --until or --revision"
     )

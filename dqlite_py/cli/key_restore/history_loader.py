@@ -18,15 +18,23 @@ from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
 from dqlite_py.backup.timeline_reader import TimelineReader
-from dqlite_py.cli.key_restore.changes import is_bookkeeping
+from dqlite_py.cli.key_restore.changes import RELEASE_RECORD, is_bookkeeping
 from dqlite_py.cli.key_restore.keyspace import Keyspace
 from dqlite_py.cli.key_restore.periods import Bound
 from dqlite_py.cli.key_restore.selection import Selection, outermost
 from dqlite_py.cli.progress import progress_bar
-from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX, REGISTRY_PREFIX, SYSTEM_NAMESPACE_KEY, parse_key
+from dqlite_py.kubernetes import (
+    K3S_BOOTSTRAP_PREFIX,
+    REGISTRY_PREFIX,
+    SYSTEM_NAMESPACE_KEY,
+    encryption_header,
+    parse_key,
+    prefix_of,
+)
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb.restore_pb2 import ReadHistoryRequest
 
+_SECRETS: Final = prefix_of("secrets")
 _CACHED_KEYS: Final = 20_000
 _MAX_HELD_VERSIONS: Final = 2000
 _ENTRIES_PER_SNAPSHOT: Final = 5000  # its share of the progress bar
@@ -53,8 +61,8 @@ class HistoryLoader:
         self._keeps_all = keeps_all
         context = (REGISTRY_PREFIX, K3S_BOOTSTRAP_PREFIX) if any(one.may_have_objects for one in selections) else ()
         self._prefixes = tuple(outermost([SYSTEM_NAMESPACE_KEY, *context, *(one.prefix for one in selections)]))
-        is_scoped = all(one.is_namespace for one in selections)
-        self._namespaces = {"", *(one.name for one in selections)} if is_scoped else None
+        scopes = {one.scope for one in selections}
+        self._namespaces = {"", *scopes} if all(scopes) else None
         self._is_wanted = lru_cache(_CACHED_KEYS)(self._concerns)
         self._is_bookkeeping = lru_cache(_CACHED_KEYS)(is_bookkeeping)
         self._live_from: int | None = None
@@ -77,6 +85,11 @@ class HistoryLoader:
                 self.failures.append(error)
                 backup.warn(error.reason)
         self._read_backups(bases)
+        if bases and self.history.discard_contradictions(live):
+            backup.warn(
+                "a backup has changes that the cluster never had, probably because a data directory was replaced by an "
+                "older copy. Check the keys that were deleted before the cluster's own history begins"
+            )
 
     def load_locations(self, backups: Sequence[RestoreSource], cluster: Keyspace, cluster_id: int) -> None:
         """Read backups that may be of another cluster. Whatever the cluster lacks counts as deleted after them."""
@@ -95,8 +108,9 @@ class HistoryLoader:
     def add_present_state(self, cluster: Keyspace) -> None:
         """Add the cluster's keys as a last state, after a gap. Its own revisions may be unrelated."""
         revision = max(self.history.states[-1].last + 2, cluster.status().current_revision)
-        versions = self._scan(cluster, revision, all_versions=False)
+        versions = self._thinned(self._scan(cluster, revision, all_versions=False))
         self.history.add((one._replace(revision=revision) for one in versions), Span(revision, revision))
+        self.history.undated_revision = revision
         self.history.times.add_sighting(revision, time.time())
 
     def require_only_damage(self) -> None:
@@ -106,8 +120,14 @@ class HistoryLoader:
     def _concerns(self, key: bytes) -> bool:
         if self._namespaces is None or not (parsed := parse_key(key)):
             return key.startswith(self._prefixes)
-        # The Secrets of other namespaces show whether the encryption key has changed.
         return parsed.namespace in self._namespaces or parsed.qualified_kind == "secrets"
+
+    def _is_useful(self, one: Version) -> bool:
+        """Other namespaces' Secrets only show whether the encryption key has changed, and when Helm uninstalled."""
+        if self._namespaces is None or not one.key.startswith(_SECRETS) or not (key := parse_key(one.key)):
+            return True
+        is_evidence = key.name.startswith(RELEASE_RECORD) or not one.value or encryption_header(one.value)
+        return key.namespace in self._namespaces or bool(is_evidence)
 
     def _read_live(self, cluster: Keyspace) -> Span:
         last = cluster.status().current_revision
@@ -125,7 +145,7 @@ class HistoryLoader:
 
     def _thinned(self, versions: Iterable[Version]) -> Iterator[Version]:
         held: dict[tuple[bytes, int], Version] = {}
-        for one in versions:
+        for one in filter(self._is_useful, versions):
             if self._keeps_all or not (one.create_revision and (one.lease or self._is_bookkeeping(one.key))):
                 yield one
                 continue

@@ -15,8 +15,8 @@ from dqlite_py.cli.key_restore.change_log import ChangeLog
 from dqlite_py.cli.key_restore.changes import Change
 from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.past import Past
-from dqlite_py.cli.key_restore.periods import describe_time, period_between, time_of
-from dqlite_py.cli.key_restore.report import label_of, say, warn_of_gaps
+from dqlite_py.cli.key_restore.periods import period_between, time_of
+from dqlite_py.cli.key_restore.report import label_of, say, warn_of_gaps, warn_of_start
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.undo import span_of
 from dqlite_py.cli.output import format_cell, format_line
@@ -32,11 +32,7 @@ def list_history(past: Past, *, with_routine: bool, as_json: bool) -> None:
     period = period_between(past.options.since, past.options.before, log.times)
     listing = _Listing(log, [log.resolve(one) for one in past.selections], period, with_routine=with_routine)
     say(f"Source: {log.name}")
-    if max(1, period.first - 1) < log.known.first:
-        say(
-            f"The history begins with revision {log.known.first}, "
-            f"written {describe_time(log.times.of(log.known.first))}."
-        )
+    warn_of_start(log, period)
     warn_of_gaps(log, period)
     if as_json:
         listing.print_json()
@@ -111,7 +107,9 @@ class _Listing:
         if deleted:
             yield "To bring back what was deleted:", deleted
         if self._command((one for one in self._changes() if not (one.is_deletion and one.is_missing)), replace=True):
-            purpose = f"To {'also ' * bool(deleted)}replace what exists with its earlier version:"
+            purpose = (
+                f"To {'also ' * bool(deleted)}return existing keys to their version before the first of these changes:"
+            )
             yield purpose, self._command(self._changes(), replace=True)
 
     def _command(self, changes: Iterable[Change], *, replace: bool) -> str:

@@ -72,7 +72,7 @@ class Report:
                 if not selections:
                     named.append(Selection.of_key(one.key, is_object=True))
                     self._listed_objects.add(one.key)
-                what = "it was deleted" if selections else "it is cluster-wide, and was deleted"
+                what = "it was deleted" if selections else "it is not selected, but was also deleted"
                 click.echo(printable(f"missing  {label_of(log, one)}: {what} {describe_change_time(log, one)}"))
             click.echo(f"  {lines.restore(named, Span(first, last))}")
 
@@ -102,6 +102,12 @@ def label_of(log: ChangeLog, change: Change) -> str:
 def describe_change_time(log: ChangeLog, change: Change) -> str:
     """Return when a change happened, as a phrase."""
     return describe_time(time_of(span_of(change), log.times))
+
+
+def warn_of_start(log: ChangeLog, period: Span) -> None:
+    """Say so if a period begins before the history."""
+    if max(1, period.first - 1) < (first := log.known.first):
+        say(f"The history begins with revision {first}, written {describe_time(log.times.of(first))}.")
 
 
 def warn_of_gaps(log: ChangeLog, period: Span) -> None:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -21,6 +22,11 @@ from dqlite_py.kubernetes import (
     prefix_of,
 )
 from dqlite_py.pb.kv_pb2 import KeyValue
+
+_COMMON_NAMESPACED_KINDS: Final = (
+    *("configmaps", "cronjobs", "daemonsets", "deployments", "ingresses", "jobs", "persistentvolumeclaims", "pods"),
+    *("rolebindings", "roles", "secrets", "serviceaccounts", "services", "statefulsets"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +84,14 @@ class Selection:
         return bool(self.kind) and not self.is_namespace
 
     @property
+    def scope(self) -> str:
+        """The namespace that has all selected objects; empty if the root may be cluster-wide."""
+        if self.is_namespace:
+            return self.name
+        is_namespaced = any(key_of(one, "").is_of_kind(self.kind) for one in _COMMON_NAMESPACED_KINDS)
+        return self.namespace if is_namespaced else ""
+
+    @property
     def may_have_objects(self) -> bool:
         """Whether any of Kubernetes' keys can be selected."""
         return REGISTRY_PREFIX.startswith(self.prefix) or self.prefix.startswith(REGISTRY_PREFIX)
@@ -93,7 +107,7 @@ class Selection:
         """Return whether a key has the prefix, is the root, or is in the selected namespace."""
         if not self.kind:
             return key.startswith(self.prefix)
-        name = parse_key(key)
+        name = parse_key(key) if self.name.encode() in key else None
         return name is not None and (self.names(name) or (self.is_namespace and name.namespace == self.name))
 
     def __str__(self) -> str:

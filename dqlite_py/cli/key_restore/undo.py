@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from dqlite_py.backup.merged_history import Span
 from dqlite_py.cli.key_restore.change_log import ChangeLog
@@ -41,13 +42,8 @@ def find_undo(log: ChangeLog, selection: Selection, period: Span | None, *, repl
             ends = (min(ends[0], one), max(ends[1], one, key=lambda each: each.last)) if ends else (one, one)
             is_uncertain |= bool(one.is_uncertain)
         if ends:
-            # By default, --replace undoes every edit since the deletion of the keys that existed then.
-            taken = Span(ends[0].first, ends[1].last if period else log.known.last)
-            newest = ALWAYS.last if period else taken.first
-            revives = replace and selection.is_object and period is not None
-            versions = log.undoing(
-                period or taken, with_routine=with_routine, revives=revives, newest_overwritten=newest
-            )
+            taken = Span(ends[0].first, min((period or ALWAYS).last, log.known.last))
+            versions = log.undoing(taken, with_routine=with_routine, revives=replace and selection.is_object)
             return Undo(selection, versions, taken, *ends, is_uncertain)
     return None
 
@@ -87,10 +83,25 @@ def numbered_by_group(log: ChangeLog, deletions: Iterable[Change]) -> Iterator[t
         yield number, one
 
 
-def deleted_along(log: ChangeLog, undo: Undo) -> Iterator[Change]:
-    """Yield the missing cluster-wide objects that were deleted at about the time of some restored objects."""
-    for one in log.missing() if undo.selection.kind else ():
-        if (key := parse_key(one.key)) and not key.namespace and not undo.selection.matches(one.key):
-            is_inside = undo.changed.first <= one.first <= undo.changed.last
-            if is_inside or any(are_close(span_of(one), span_of(end), log.times) for end in (undo.first, undo.last)):
-                yield one
+def context_of(log: ChangeLog, undos: Sequence[Undo]) -> Span:
+    """Return the period from which dependencies may return. A named object's may have been deleted just before it."""
+    first, last = min(one.first for one in undos), max(one.last.last for one in undos)
+    earlier = log.deletions(Span(0, first.first)) if any(one.selection.is_object for one in undos) else ()
+    close = takewhile(lambda one: are_close(span_of(one), span_of(first), log.times), earlier)
+    return Span(min((one.first for one in close), default=first.first), last)
+
+
+def deleted_along(log: ChangeLog, undos: Sequence[Undo]) -> Iterator[Change]:
+    """Yield what was deleted at about the time of restored objects, and is cluster-wide or of a restored definition."""
+    rooted = [one for one in undos if one.selection.kind]
+    for one in log.missing() if rooted else ():
+        if not (key := parse_key(one.key)) or any(undo.selection.matches(one.key) for undo in rooted):
+            continue
+        related = (undo for undo in rooted if not key.namespace or any(map(undo.selection.names, key.containers)))
+        if any(_is_near(log, one, undo) for undo in related):
+            yield one
+
+
+def _is_near(log: ChangeLog, change: Change, undo: Undo) -> bool:
+    is_inside = undo.changed.first <= change.first <= undo.changed.last
+    return is_inside or any(are_close(span_of(change), span_of(end), log.times) for end in (undo.first, undo.last))

@@ -10,6 +10,8 @@ from typing import NamedTuple
 import pytest
 
 from dqlite_py.backup.targets import parse_time
+from dqlite_py.kubernetes import encode_object
+from dqlite_py.pb.kubernetes_pb2 import Object
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
@@ -29,6 +31,7 @@ class Loss(NamedTuple):
     change: str
     key: bytes
     value: bytes
+    written: int  # the revision of the value
     began_s: float
     ended_s: float
 
@@ -37,12 +40,12 @@ def write_randomly(client, rng, state, losses):
     for key in rng.choices(KEYS[:12], k=rng.randint(5, 20)):
         began_s, old = time.time(), state.pop(key, None)
         if old and rng.random() < 0.5:
-            response = client.delete(key)
+            response = client.delete(key, prev_kv=True)
         else:
-            response = client.put(key, state.setdefault(key, rng.randbytes(rng.randint(8, 3000))))
+            response = client.put(key, state.setdefault(key, rng.randbytes(rng.randint(8, 3000))), prev_kv=True)
         if old:
-            change = "overwritten" if key in state else "deleted"
-            losses.append(Loss(response.header.revision, change, key, old, began_s, time.time()))
+            change, previous = ("overwritten", response.prev_kv) if key in state else ("deleted", response.prev_kvs[0])
+            losses.append(Loss(response.header.revision, change, key, old, previous.mod_revision, began_s, time.time()))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -74,7 +77,8 @@ def test_an_archive_has_every_change_across_compactions_and_leader_changes(tmp_p
         for replace in (False, True, False, True):
             chosen = losses[rng.randrange(len(losses)) :][: rng.randint(1, 25)]
             deleted = {one.key: one.value for one in chosen if one.change == "deleted"}
-            overwritten = {one.key: one.value for one in reversed(chosen) if one.key in state}
+            first = min((one.revision for one in chosen if one.key in state or one.change == "deleted"), default=0)
+            overwritten = {one.key: one.value for one in chosen if one.key in state and one.written < first}
             state = state | overwritten | deleted if replace else deleted | state
             report = run(
                 f"--since={chosen[0].revision}", f"--before={chosen[-1].revision + 1}", *["--replace"] * replace
@@ -104,6 +108,19 @@ def test_with_only_snapshots_each_key_that_one_of_them_has_returns_or_is_named(t
         assert set(map(str.encode, report.listed("restored") + report.listed("missing"))) == saved.keys() - state.keys()
         assert all(run_printed(capsys, one).code == 0 for one in reversed(report.commands))
         assert values(client) == saved | state
+
+
+def test_a_snapshot_from_the_middle_of_a_deletion_restores_all_of_it(tmp_path, capsys):
+    with Cluster(Dqlite(), 1) as servers:
+        client, words = servers.start().members[0].client, (tmp_path / "saved", endpoints(servers.members))
+        keys = [b"/registry/configmaps/shop/a", b"/registry/configmaps/shop/b", b"/registry/namespaces/shop"]
+        for key, kind in zip(keys, ("ConfigMap", "ConfigMap", "Namespace"), strict=True):
+            client.put(key, encode_object("v1", kind, Object()))
+        client.put(keys[2], encode_object("v1", "Namespace", Object(metadata={"deletion_timestamp": {"seconds": 1}})))
+        client.delete(keys[0])
+        run_restore(capsys, *words, command="save")
+        client.delete(b"/", b"0")
+        assert len(run_restore(capsys, *words, "-n", "shop").listed("restored")) == 3
 
 
 def test_the_backups_of_another_cluster_are_used_only_on_request(tmp_path, capsys):

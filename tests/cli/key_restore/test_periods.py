@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from functools import partial
 
 import pytest
 
@@ -22,6 +23,8 @@ from tests.cli.key_restore.test_object_restore import (
     delete_shop,
     read,
 )
+
+OF_RELEASE = {"meta.helm.sh/release-name": b"web", "meta.helm.sh/release-namespace": b"shop"}
 
 
 @pytest.fixture(autouse=True)
@@ -112,13 +115,9 @@ def test_a_namespace_that_was_deleted_after_the_period_returns_only_as_a_depende
 
 
 def test_an_uninstallation_begins_with_helms_mark(cluster):
-    def record(number, status):
-        labels = {"owner": "helm", "name": "web", "status": status, "version": str(number)}
-        return add(cluster, "Secret", f"shop/sh.helm.release.v1.web.v{number}", labels=labels)
-
-    annotations = {"meta.helm.sh/release-name": b"web", "meta.helm.sh/release-namespace": b"shop"}
+    record = partial(add_record, cluster)
     keys = [
-        add(cluster, "ConfigMap", "shop/a", annotations=annotations),
+        add(cluster, "ConfigMap", "shop/a", annotations=OF_RELEASE),
         record(2, "deployed"),
         record(1, "superseded"),
     ]
@@ -128,6 +127,47 @@ def test_an_uninstallation_begins_with_helms_mark(cluster):
         pause(cluster)
         cluster.delete(key)
     assert (cluster.restore("-n", "shop").code, cluster.state()) == (0, before)
+
+
+def add_record(cluster, number, status):
+    labels = {"owner": "helm", "name": "web", "status": status, "version": str(number)}
+    return add(cluster, "Secret", f"shop/sh.helm.release.v1.web.v{number}", labels=labels)
+
+
+def test_a_failed_uninstallation_and_pruned_records_do_not_hide_an_accident(cluster):
+    revoked, lost = (add(cluster, "ConfigMap", f"shop/{name}", annotations=OF_RELEASE) for name in "ab")
+    for number, status in ((1, "deployed"), (1, "uninstalling"), (2, "superseded"), (3, "deployed")):
+        add_record(cluster, number, status)
+    for key in (revoked, lost, add_record(cluster, 2, "superseded")):
+        pause(cluster)
+        cluster.delete(key)
+    add_record(cluster, 4, "deployed")
+    assert (cluster.restore("-n", "shop").listed("missing"), cluster.commits) == (["configmaps/shop/a"], [[lost]])
+
+
+def test_a_volume_that_was_retained_during_its_deletion_returns_with_its_claim_and_workload(cluster):
+    def set_volume(policy, **metadata):
+        spec = {"reclaim_policy": policy, "claim": {"uid": "claim"}}
+        return add(cluster, "PersistentVolume", "disk", spec=spec, **metadata)
+
+    volume = set_volume("Delete")
+    claim = add(cluster, "PersistentVolumeClaim", "shop/data-db-0", uid="claim", spec={"volume_name": "disk"})
+    workload = add(cluster, "StatefulSet", "shop/db", spec={"volume_claim_templates": [{"metadata": {"name": "data"}}]})
+    for policy in ("Delete", "Retain"):
+        set_volume(policy, **TERMINATING)
+        pause(cluster)
+    cluster.delete(claim, workload, volume)
+    cluster.restore("-n", "shop", "--object=sts/db")
+    assert (cluster.commits, read(cluster, volume).is_terminating) == ([[volume, claim, workload]], False)
+
+
+def test_a_clock_that_went_back_neither_hides_nor_misdates_a_deletion(cluster):
+    moment = pause(cluster)
+    cluster.delete(add(cluster, "ConfigMap", "shop/a"))
+    cluster.now_s -= 3600
+    cluster.put(b"other", b"")
+    assert len(cluster.history("--since", moment, "-o", "json").changes) == 1
+    assert (cluster.restore("-n", "shop", "--before", moment).code, cluster.commits) == (1, [])
 
 
 def test_routine_changes_are_hidden_and_do_not_hide_an_accident(cluster):
