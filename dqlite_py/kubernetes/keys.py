@@ -14,6 +14,7 @@ NODE_PORTS_KEY: Final = b"/registry/ranges/servicenodeports"
 SERVICE_IPS_KEYS: Final = (b"/registry/ranges/serviceips", b"/registry/ranges/secondaryserviceips")
 CLAIMS: Final = "persistentvolumeclaims"
 VOLUMES: Final = "persistentvolumes"
+RELEASE_RECORD: Final = "sh.helm.release.v1."  # begins the names of the objects in which Helm records releases
 DEFINITIONS: Final = "customresourcedefinitions.apiextensions.k8s.io"
 
 _BUILT_IN_GROUPS: Final = ("", "apiextensions.k8s.io", "apiregistration.k8s.io")

@@ -40,6 +40,7 @@ _MANAGING_OWNERS: Final = {
     "ResourceClaim": ("Pod",),
 }
 _MANAGEMENT_MARKS: Final = {  # labels or annotations
+    "APIService": ("kube-aggregator.kubernetes.io/automanaged",),
     "DaemonSet": ("svccontroller.k3s.cattle.io/svcname",),
     "Endpoints": ("endpoints.kubernetes.io/managed-by", "endpoints.kubernetes.io/last-change-trigger-time"),
 }

@@ -22,6 +22,7 @@ from dqlite_py.kubernetes import (
     parse_key,
     prefix_of,
 )
+from dqlite_py.kubernetes.keys import RELEASE_RECORD
 
 _NEVER: Final = sys.maxsize
 _LEASES: Final = prefix_of("leases")
@@ -29,7 +30,6 @@ _CLAIMS: Final = prefix_of(CLAIMS)
 _VOLUMES: Final = prefix_of(VOLUMES)
 _PRUNING_REVISIONS: Final = 50  # Helm deletes its oldest record just before it adds one
 _EDITED_BY_CONTROLLERS: Final = (CLAIMS, VOLUMES, "nodes", "pods")
-RELEASE_RECORD: Final = "sh.helm.release.v1."
 _RELEASE_ANNOTATIONS: Final = ("meta.helm.sh/release-namespace", "meta.helm.sh/release-name")
 
 

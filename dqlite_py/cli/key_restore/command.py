@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
 from typing import Final
 
 import click
 
 from dqlite_py.backup.merged_history import Span
 from dqlite_py.cli.key_restore.change_log import ChangeLog
+from dqlite_py.cli.key_restore.changes import Change
 from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import RestoreRefused
@@ -106,14 +109,21 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
     for selection, undo in found.items():
         missing = (one for one in log.missing() if selection.matches(one.key))
         outside = (one for one in missing if not (undo and _is_undone(undo, one.key, one.first)))
-        report.list_missing(log, outside, [selection])
-    report.list_missing(log, deleted_along(log, undos))
+        for _, side in groupby(outside, partial(_side_of, undo.period if undo else ALWAYS)):
+            report.list_missing(log, side, [selection])
+    for _, along in groupby(deleted_along(log, undos), partial(_side_of, period or ALWAYS)):
+        report.list_missing(log, along)
     for selection in absent:
         _offer_versions(log, selection, period or ALWAYS)
     if undos:
         report.finish()
     if absent:
         raise _nothing_found(log, absent, has_period=options.has_period)
+
+
+def _side_of(period: Span, change: Change) -> int:
+    """No suggested command crosses an end of the period, because the user has drawn a line there."""
+    return (change.first > period.last) - (change.last < period.first)
 
 
 def _is_undone(undo: Undo, key: bytes, deleted_revision: int) -> bool:

@@ -18,7 +18,7 @@ from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
 from dqlite_py.backup.timeline_reader import TimelineReader
-from dqlite_py.cli.key_restore.changes import RELEASE_RECORD, is_bookkeeping
+from dqlite_py.cli.key_restore.changes import is_bookkeeping
 from dqlite_py.cli.key_restore.keyspace import Keyspace
 from dqlite_py.cli.key_restore.periods import Bound
 from dqlite_py.cli.key_restore.selection import Selection, outermost
@@ -31,6 +31,7 @@ from dqlite_py.kubernetes import (
     parse_key,
     prefix_of,
 )
+from dqlite_py.kubernetes.keys import RELEASE_RECORD
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb.restore_pb2 import ReadHistoryRequest
 

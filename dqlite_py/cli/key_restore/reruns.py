@@ -8,10 +8,10 @@ from typing import Final
 
 from dqlite_py.cli.key_restore.steps import Step
 from dqlite_py.kubernetes import ObjectKey, StoredObject
+from dqlite_py.kubernetes.keys import RELEASE_RECORD
 from dqlite_py.pb import kubernetes_pb2 as pb
 
 _RESUME_PATCH: Final = '{"spec":{"suspend":false}}'
-_RELEASE_PREFIX: Final = "sh.helm.release.v1."
 
 
 def hold_back_work(step: Step, key: ObjectKey, content: StoredObject, current: StoredObject | None) -> None:
@@ -46,9 +46,9 @@ def _reset_schedule(cron_job: StoredObject, current: StoredObject | None) -> Non
 
 def release_notes(key: ObjectKey, content: StoredObject | None) -> list[str]:
     """Return the remedy for a Helm release record that blocks ``helm upgrade``, or may do so."""
-    if not key.name.startswith(_RELEASE_PREFIX):
+    if not key.name.startswith(RELEASE_RECORD):
         return []
-    release, _, version = key.name.removeprefix(_RELEASE_PREFIX).rpartition(".v")
+    release, _, version = key.name.removeprefix(RELEASE_RECORD).rpartition(".v")
     command = shlex.join(["helm", "rollback", release, version, "-n", key.namespace])
     if content is None:
         return [f"if `helm history` shows this revision as uninstalling or uninstalled, run `{command}`"]

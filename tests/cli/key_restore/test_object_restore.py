@@ -169,7 +169,7 @@ def test_objects_deleted_from_a_restored_namespace_return_in_their_newest_state(
     settings = add(cluster, "ConfigMap", "shop/later")
     before = cluster.state()
     cluster.delete(settings, pod)
-    add(cluster, "Deployment", "shop/web", generation=1, name="a change of its status")
+    add(cluster, "Deployment", "shop/web", uid=read(cluster, deployment).metadata.uid, name="a change of its status")
     cluster.delete(deployment, replicas, add(cluster, "Pod", "shop/web-1-b", owner=replicas))
     cluster.restore("-n", "shop")
     assert declarations(cluster.state()) == declarations(before)
