@@ -18,7 +18,7 @@ from harness.products import Dqlite, Options
 from harness.recovery import snapshot
 from tests.backup.archives import wait_recoverable
 from tests.cli.key_restore.memory_cluster import run_printed, run_restore
-from tests.cli.key_restore.test_key_restore_on_servers import KEYS, endpoints, forget_history, values
+from tests.cli.key_restore.plain_keys import KEYS, endpoints, forget_history, values
 
 pytestmark = pytest.mark.process
 

@@ -28,25 +28,13 @@ from harness.recovery import run_snapshot, snapshot
 from harness.released import FOURTH
 from tests.backup.archives import moment_between_writes, wait_recoverable
 from tests.cli.key_restore.memory_cluster import run_restore
+from tests.cli.key_restore.plain_keys import KEYS, endpoints, forget_history, values
 from tests.kit.clients.users import UserClient, enable_auth_with_users
 from tests.kit.requirements import Requirement
 
 pytestmark = pytest.mark.process
 
-KEYS = [b"a/%02d" % number for number in range(60)]
 QUOTA_BYTES = 2 << 20
-
-
-def endpoints(members):
-    return "--endpoints=" + ",".join(member.address.client for member in members)
-
-
-def values(client):
-    return {one.key: one.value for one in client.prefix(b"a/").kvs}
-
-
-def forget_history(client):
-    client.compact(client.put(b"other", b"").header.revision)
 
 
 @pytest.mark.core

@@ -16,44 +16,24 @@ from dqlite_py.cli.installer.k3s import bootstrap_key
 from dqlite_py.cli.installer.k3s_bootstrap import encrypt_bootstrap
 from dqlite_py.cli.key_restore import restorer
 from dqlite_py.cli.key_restore.addresses import addresses_of
-from dqlite_py.cli.key_restore.encryption import Keyring
-from dqlite_py.cli.key_restore.keyspace import Keyspace
-from dqlite_py.kubernetes import NODE_PORTS_KEY, encode_object, key_of, parse_object, plural
+from dqlite_py.kubernetes import NODE_PORTS_KEY, encode_object, key_of, parse_object
 from dqlite_py.kubernetes.json_fields import write_fields
 from dqlite_py.kubernetes.stored import ACCOUNT_CREDENTIAL, ACCOUNT_NAME, ACCOUNT_UID
 from dqlite_py.pb import kubernetes_pb2 as pb
 from tests.cli.key_restore.memory_cluster import LEASE
-
-SHOP = b"/registry/namespaces/shop"
-TILL = b"/registry/example.test/tills/shop/one"
-TILLS = key_of(kubernetes.DEFINITIONS, "tills.example.test").encode()
-TERMINATING = {"deletion_timestamp": {"seconds": 1}}
-TYPES = {"Service": pb.Service, "ServiceCIDR": pb.ServiceCidr, "StatefulSet": pb.StatefulSet}
-TYPES |= {"PersistentVolume": pb.Volume, "PersistentVolumeClaim": pb.Claim, "Secret": pb.Secret}
-TYPES |= {"Deployment": pb.Workload, "ReplicaSet": pb.Workload, "Pod": pb.Pod, "Job": pb.Job, "CronJob": pb.CronJob}
-
-
-def add(cluster, kind, path, *, owner=b"", spec=None, fields=None, version="v1", header=b"", **metadata):
-    """Store a built-in object at ``[NAMESPACE/]NAME``, and return its key."""
-    namespace, _, name = path.rpartition("/")
-    body = TYPES.get(kind, pb.Object)(metadata={"uid": f"{kind}/{path}", **metadata}, **{"spec": spec} if spec else {})
-    body.MergeFrom(type(body)(**fields or {}))
-    if owner:
-        found, owner_name = read(cluster, owner), kubernetes.parse_key(owner).name
-        body.metadata.owner_references.add(
-            api_version=found.api_version, kind=found.kind, name=owner_name, uid=found.metadata.uid, controller=True
-        )
-    key = key_of(plural(kind), name, namespace).encode()
-    cluster.put(key, keyring(cluster).encrypt(header, encode_object(version, kind, body)))
-    return key
-
-
-def keyring(cluster):
-    return Keyring(Keyspace(cluster.call, ""), ["token", "new-token"])
-
-
-def read(cluster, key):
-    return keyring(cluster).parse(cluster.state()[key])
+from tests.cli.key_restore.stored_objects import (
+    SHOP,
+    TERMINATING,
+    TILL,
+    TILLS,
+    TYPES,
+    add,
+    add_till,
+    add_web,
+    define_tills,
+    delete_shop,
+    read,
+)
 
 
 def declarations(state, *without):
@@ -87,31 +67,6 @@ def _either_format(request, cluster, monkeypatch):
 
 
 in_either_format = pytest.mark.usefixtures("_either_format")
-
-
-def define_tills(cluster, version="v1", scope="Namespaced", schema=None, **metadata):
-    spec = {"names": {"kind": "Till"}, "scope": scope, "versions": [{"name": version, "schema": schema}]}
-    document = {"apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "CustomResourceDefinition", "spec": spec}
-    cluster.put(TILLS, json.dumps({**document, "metadata": {"uid": "tills", **metadata}}).encode())
-
-
-def add_till(cluster):
-    define_tills(cluster)
-    cluster.put(TILL, b'{"apiVersion": "example.test/v1", "kind": "Till", "metadata": {"uid": "till"}}')
-
-
-def add_web(cluster):
-    deployment = add(cluster, "Deployment", "shop/web", generation=1)
-    replicas = add(cluster, "ReplicaSet", "shop/web-1", owner=deployment)
-    return deployment, replicas, add(cluster, "Pod", "shop/web-1-a", owner=replicas)
-
-
-def delete_shop(cluster):
-    """Delete the namespace as Kubernetes does, and return the earlier state."""
-    before = cluster.state()
-    add(cluster, "Namespace", "shop", **TERMINATING)
-    cluster.delete(*(key for key in before if b"/shop/" in key), SHOP)
-    return before
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.cli.main import main
 from dqlite_py.status.formatting import format_timestamp
 from tests.cli.key_restore.memory_cluster import LEASE
-from tests.cli.key_restore.test_object_restore import (
+from tests.cli.key_restore.stored_objects import (
     SHOP,
     TERMINATING,
     TILL,
