@@ -159,7 +159,9 @@ class LogArchiver:
         """A bounded archive does not wait for its long interval while it ends before the live history begins."""
         if self._is_bounded and self._standby.is_active and not self._health.archive_error:
             has_gap = self._archived_revision is None or self._archived_revision < self._revisions.compact_revision
-            if has_gap and now_s >= self._early_upload_at_s:
+            # After an outage or a step of the clock, `status` would report a stall until the next upload.
+            is_late = self._clock.wall_s() - self._health.archived_unix_s > 2 * self._interval_s
+            if (has_gap or is_late) and now_s >= self._early_upload_at_s:
                 return True
         return now_s >= self._upload_at_s
 

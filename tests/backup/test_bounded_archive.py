@@ -82,6 +82,12 @@ def test_changes_that_the_live_history_has_share_one_file(tmp_path: Path) -> Non
     assert len(segments.read_segment(str(tmp_path), segment, NO_IDENTITIES)) == 25
 
 
+def test_the_archive_does_not_seem_stalled_after_the_clock_was_corrected(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.member.clock_error_s = lambda elapsed_s: -1e8 if elapsed_s < 8 else 0
+    assert site.write(0).archived_unix_s > NOON_S
+
+
 def test_changes_expire_by_age_without_any_scheduled_snapshot(tmp_path: Path) -> None:
     site = Site(tmp_path / "backup", history_s=200)
 
