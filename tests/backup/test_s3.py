@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+import pyrage
 import pytest
 
 import dqlite_py
@@ -339,3 +340,20 @@ def test_a_cluster_is_backed_up_to_a_bucket_and_restored(proxy: FaultInjectingPr
         new.start()
         with closing(dqlite_py.connect(f"dqlite://{new.endpoints[0]}/app")) as app:
             assert app.execute("SELECT data FROM t").fetchone() == data
+
+
+def test_the_bounded_archive_follows_the_snapshots_into_a_bucket_and_is_encrypted(place: str, tmp_path: Path) -> None:
+    key, out = pyrage.x25519.Identity.generate(), str(tmp_path / "out.zip")
+    (tmp_path / "key").write_text(f"{key}\n")
+    own = (f"--snapshot-dir={place}", f"--snapshot-recipients={key.to_public()}", "--snapshot-schedule=@yearly")
+    with Cluster(Dqlite(), 1, options=Options(extra=(*own, "--snapshot-history=48h"))) as cluster:
+        (member,) = cluster.start().members
+        member.wait_log(b"snapshot saved")
+        revision, status = member.client.put(b"key", b"value").header.revision, member.client.status()
+        member.client.compact(revision)
+        lister, cluster_id = BackupLister(place), status.header.cluster_id
+        eventually(lambda: lister.list().timeline(cluster_id).last_index >= status.raftAppliedIndex, "an upload")
+    assert all(segment.name.endswith(".z.age") for segment in lister.list().timeline(cluster_id).segments)
+    assert main(["snapshot", "rewind", out, f"--dir={place}", f"--identity={tmp_path}/key"]) == 0
+    with SnapshotFileReader(out) as rewound:
+        assert rewound.manifest.revision == revision

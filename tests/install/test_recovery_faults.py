@@ -121,8 +121,10 @@ def test_an_unusable_backup_is_refused_before_anything_stops(tmp_path: Path) -> 
         assert "--k3s-token" in refusal(machine, f"{RESTORE} --k3s-token mistyped")
         assert "--k3s-token-file" in refusal(machine, f"{RESTORE} --dry-run")
         machine.check_output(f"echo {K3S_TOKEN} >/mnt/token")
-        assert REJOIN in machine.check_output(f"{RESTORE} --dry-run --k3s-token-file /mnt/token")
+        # The token selects the bootstrap key, whose value the stand-in has not encrypted.
+        assert "/bootstrap/" in refusal(machine, f"{RESTORE} --k3s-token-file /mnt/token")
         machine.check_output(f"sed -i s/rotated/{K3S_TOKEN}/ {CONFIG}")
+        assert REJOIN in machine.check_output(f"{RESTORE} --dry-run")
         assert processes(machine) == before
 
         insert(machine, 2)
