@@ -43,6 +43,7 @@ REPORT_DURATION_S: Final = 24 * 3600.0  # for which `status` shows that backups 
 _PATIENT_POLLS: Final = 3
 # While the free space stays about the same, a fruitless listing is repeated only this often.
 _RELIST_INTERVAL_S: Final = 30.0
+_BRIEF_SHORTAGE_S: Final = 600.0  # an image download or the temporary files of a restore can take this long
 _BUSY_SHARE: Final = 0.2  # of elapsed time; a directory with many files is listed less often
 _MIB: Final = 1 << 20
 
@@ -96,6 +97,7 @@ class SpaceReclaimer:
         self._is_saving = False
         self._short_polls = 0
         self._bounded_bytes = 0  # the size of a bounded archive when this member last changed it
+        self._patient_until_s: float | None = None
         self._is_ample = False
         self._listed_free_bytes, self._relist_at_s = 0, 0.0
         self._resume_at_s = self._report_until_s = 0.0
@@ -188,11 +190,12 @@ class SpaceReclaimer:
         kept, now = self._kept(inventory, own), self._replica.cluster_time()
         files = archive_bound.bounded_files(timeline, [one for one in own if one not in kept])
         self._bounded_bytes = archive_bound.segment_bytes(files)
-        limit_bytes = self._size_limit_bytes(await self._measure())
+        disk = await self._measure()
+        limit_bytes, lasting_bytes = self._size_limit_bytes(disk), self._lasting_limit_bytes(disk)
         if inventory.is_forked(timeline.cluster_id):  # the archiver has stopped, and indexes do not order the files
             self._bounded_bytes = 0
             return 0
-        bound = ArchiveBound(limit_bytes, self._destination.history_s, now.unix_s if now.is_reliable else None)
+        bound = ArchiveBound(lasting_bytes, self._destination.history_s, now.unix_s if now.is_reliable else None)
         expired, remaining_bytes, needs_base = archive_bound.plan_trim(files, bound, incoming_bytes)
         replacements = kept if any(one.snapshot for one in expired) else []
         if await run_in_backup_thread(partial(_first_damaged, replacements)) is not None:
@@ -211,6 +214,16 @@ class SpaceReclaimer:
             return archive_bound.MAX_ARCHIVE_BYTES
         needed_bytes = max([self._snapshot_bytes(disk), *(goal.free_bytes for goal in self._write_goals(disk))])
         return archive_bound.size_limit_bytes(disk.capacity_bytes, disk.free_bytes + self._bounded_bytes - needed_bytes)
+
+    def _lasting_limit_bytes(self, disk: DiskSpace | None) -> int:
+        """Return the size to trim to. A sharp drop of the limit must last, unless it costs the member's writes."""
+        limit_bytes, now_s = self._size_limit_bytes(disk), self._clock.now_s()
+        if disk is None or 2 * limit_bytes >= self._bounded_bytes:
+            self._patient_until_s = None
+            return limit_bytes
+        self._patient_until_s = self._patient_until_s or now_s + _BRIEF_SHORTAGE_S
+        stops_writes = any(disk.free_bytes < goal.free_bytes for goal in self._write_goals(disk)[1:])
+        return limit_bytes if stops_writes or now_s >= self._patient_until_s else archive_bound.MAX_ARCHIVE_BYTES
 
     async def _list(self) -> tuple[Timeline, list[ListedSnapshot], BackupInventory]:
         """Return this cluster's timeline, its automatic snapshots, and the whole listing."""
@@ -245,7 +258,7 @@ class SpaceReclaimer:
         return report.free_bytes - report.available_bytes
 
     async def _poll(self, disk: DiskSpace) -> None:
-        if self._bounded_bytes > self._size_limit_bytes(disk):
+        if self._bounded_bytes > self._lasting_limit_bytes(disk):
             self._is_ample = False
             await self._trim(0)
             return

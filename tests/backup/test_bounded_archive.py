@@ -138,6 +138,18 @@ def test_random_shortages_and_gaps_keep_the_bound_and_the_space_for_writes(tmp_p
         site.assert_recoverable(tmp_path)
 
 
+@pytest.mark.extended
+def test_only_a_lasting_shortage_erases_the_archive(tmp_path: Path) -> None:
+    with mounted(tmp_path / "disk", DISK_BYTES) as disk:
+        site = Site(disk / "backup")
+        site.member.data_dir = str(disk)
+        site.write(5)
+        sizes = [archive_bytes(site.place)]
+        leave_free(disk, 58 * MIB)
+        site.write(2, every_s=350, then=lambda: sizes.append(archive_bytes(site.place)))
+        assert sizes[0] == sizes[1] > sizes[2]
+
+
 # --- real servers ---------------------------------------------------------------------------------
 def place_of(member: ServerProcess) -> Path:
     return member.address.directory / "data-snapshots"
