@@ -37,7 +37,7 @@ COMMAND_SECTIONS = {
         "sql": ("dqlite_py.cli.shell.command", "Run SQL statements, or open an SQL shell."),
         "run": ("dqlite_py.cli.run", "Run a sqlite3 program on the cluster without changing it."),
         "webhook": ("dqlite_py.cli.webhook", "Push the changes of SQL databases to URLs."),
-        "snapshot": ("dqlite_py.cli.snapshot", "Back up and restore a cluster."),
+        "snapshot": ("dqlite_py.cli.snapshot", "Back up and restore a cluster, or undo deletions."),
         "import": ("dqlite_py.cli.transfer:import_command", "Convert the data of k3s, etcd or MicroK8s to a snapshot."),
         "export": ("dqlite_py.cli.transfer:export_command", "Convert a snapshot to a database for k3s or etcd."),
     },

@@ -61,7 +61,7 @@ OutputRow = dict[str, Any]
 
 @click.group("snapshot", cls=SuggestingGroup)
 def command() -> None:
-    """Back up and restore a cluster.
+    """Back up and restore a cluster, or undo deletions.
 
     A snapshot is one file with all etcd keys and SQL databases. See docs/backup.md.
     """
@@ -494,6 +494,8 @@ def _why_nothing_expired(
                 else "it has no snapshot that makes them obsolete"
             )
             yield f"The archived changes of timeline {timeline.cluster_id:x} are kept, because {why}."
+            if len(inventory.timelines) > 1:
+                yield f"  If that cluster has ended, you can delete the files *-{timeline.cluster_id:x}-*.changes*."
 
 
 def _series_label(snapshot: ListedSnapshot) -> str:

@@ -41,7 +41,8 @@ _OPTIONS_BY_JOB: Final = {
 class _RestoreCommand(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the options by job."""
-        records = {one.name: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))
+        records = {one.name: record for one in options if (record := one.get_help_record(ctx))}
         sections = {job: [records.pop(name) for name in names] for job, names in _OPTIONS_BY_JOB.items()}
         for title, rows in (sections | {"Options": list(records.values())}).items():
             with formatter.section(title):

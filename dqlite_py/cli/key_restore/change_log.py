@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from itertools import takewhile
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 from dqlite_py.backup.merged_history import MergedHistory, Span, Version
 from dqlite_py.cli.key_restore.changes import Change, ChangeFinder
 from dqlite_py.cli.key_restore.encryption import Keyring
-from dqlite_py.cli.key_restore.keyspace import Keyspace
+from dqlite_py.cli.key_restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.cli.key_restore.periods import ALWAYS
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.kubernetes import (
@@ -111,8 +112,11 @@ class ChangeLog:
     def _encryption_keys(self) -> dict[bytes, bytes]:
         """The keys of all times. The present state may be another cluster's, whose first key has the same name."""
         revisions = sorted({one.revision for one in self._versions_below(K3S_BOOTSTRAP_PREFIX)}, reverse=True)
-        keyrings = (Keyring(self._keyspace(_STATE, {"last": one}), self._tokens) for one in revisions)
-        return {header: key for one in keyrings for header, key in one.keys.items()}
+        keys: dict[bytes, bytes] = {}
+        for revision in revisions:
+            with suppress(RestoreRefused):  # the plan refuses the Secrets that need these keys, and only those
+                keys |= Keyring(self._keyspace(_STATE, {"last": revision}), self._tokens).keys
+        return keys
 
     def _view(self, query: str, period: Span, **values: int) -> Keyring:
         keyring = Keyring(self._keyspace(query, period._asdict() | values), self._tokens)

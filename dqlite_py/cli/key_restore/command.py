@@ -19,7 +19,15 @@ from dqlite_py.cli.key_restore.encryption import Keyring
 from dqlite_py.cli.key_restore.keyspace import RestoreRefused
 from dqlite_py.cli.key_restore.past import Past
 from dqlite_py.cli.key_restore.periods import ALWAYS, describe_time, period_between, period_options, time_of
-from dqlite_py.cli.key_restore.report import Report, describe_change_time, label_of, say, warn_of_gaps, warn_of_start
+from dqlite_py.cli.key_restore.report import (
+    Report,
+    describe_change_time,
+    label_of,
+    say,
+    warn_of_gaps,
+    warn_of_start,
+    warn_of_unread_backups,
+)
 from dqlite_py.cli.key_restore.restorer import Restorer
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.sources import Source, find_state
@@ -100,8 +108,7 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
     absent = _unserved(list(found), [one.selection for one in undos])
     if absent or any(one.is_uncertain for one in undos) or (period and period.first <= log.known.first):
         loader.require_only_damage()
-    if loader.failures:
-        say("Warning: the changes in the backups that could not be read are neither restored nor listed.")
+    warn_of_unread_backups(loader)
     _warn_of_unknown_changes(log, undos, period)
     if undos:
         _require_dates(past, log, undos)
@@ -113,12 +120,15 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
             report.list_missing(log, side, [selection])
     for _, along in groupby(deleted_along(log, undos), partial(_side_of, period or ALWAYS)):
         report.list_missing(log, along)
-    for selection in absent:
-        _offer_versions(log, selection, period or ALWAYS)
+    unchanged = [one for one in absent if not _offer_versions(log, one, period or ALWAYS)]
     if undos:
         report.finish()
+    if unchanged:
+        raise _nothing_found(log, unchanged, has_period=options.has_period)
     if absent:
-        raise _nothing_found(log, absent, has_period=options.has_period)
+        raise RestoreRefused(
+            reason=f"found no deletion of {absent[0]}. To undo an overwrite, run one of the commands above"
+        )
 
 
 def _side_of(period: Span, change: Change) -> int:
@@ -139,8 +149,8 @@ def _unserved(selections: Sequence[Selection], served: Sequence[Selection]) -> l
 def _warn_of_unknown_changes(log: ChangeLog, undos: Sequence[Undo], period: Span | None) -> None:
     starts = [one.period.first for one in undos]
     warn_of_start(log, period or ALWAYS)
-    if period or any(one.is_uncertain for one in undos):
-        warn_of_gaps(log, period or Span(min(starts), log.known.last))
+    if period or not undos or any(one.is_uncertain for one in undos):
+        warn_of_gaps(log, period or Span(min(starts, default=0), log.known.last))
 
 
 def _require_dates(past: Past, log: ChangeLog, undos: Sequence[Undo]) -> None:
@@ -185,15 +195,17 @@ def _execute(past: Past, chosen: _Chosen, source: Keyring, name: str, repetition
     report.list_steps(restorer.run(), repetition)
 
 
-def _offer_versions(log: ChangeLog, selection: Selection, period: Span) -> None:
+def _offer_versions(log: ChangeLog, selection: Selection, period: Span) -> bool:
+    """Print the commands that undo the latest overwrites, and return whether there are any."""
     overwrites = (one for one in log.changes(period) if not one.is_deletion and selection.matches(one.key))
-    for one in reversed(deque(overwrites, _OFFERED_VERSIONS)):
+    for one in reversed(latest := deque(overwrites, _OFFERED_VERSIONS)):
         say(
             f"{label_of(log, one)} was overwritten {describe_change_time(log, one)}. "
-            f"To return to revision {one.version}:"
+            f"To return to its version of revision {one.version}:"
         )
         exactly = Selection.of_key(one.key, is_object=log.has_objects)
         say(f"  {CommandLines().restore([exactly], span_of(one), replace=True)}")
+    return bool(latest)
 
 
 def _nothing_found(log: ChangeLog, absent: Sequence[Selection], *, has_period: bool) -> RestoreRefused:

@@ -58,6 +58,7 @@ class HistoryLoader:
         self.history = history
         self.sources: list[str] = []  # for messages
         self.failures: list[SnapshotRefused] = []
+        self.parent_cluster_id = 0  # set if there are backups of the cluster that this one has replaced
         self._since = since
         self._keeps_all = keeps_all
         context = (REGISTRY_PREFIX, K3S_BOOTSTRAP_PREFIX) if any(one.may_have_objects for one in selections) else ()
@@ -167,6 +168,8 @@ class HistoryLoader:
         if target.timeline is None and (cluster_id in inventory.timelines or not is_named):
             target = RecoveryTarget(timeline=cluster_id)
         timeline = choose_timeline(inventory, target) if is_named else inventory.timeline(target.timeline or 0)
+        if (parent_id := timeline.parent_and_branch_index[0]) in inventory.timelines:
+            self.parent_cluster_id = parent_id
         reader = TimelineReader(inventory, timeline, backup.identities, backup.warn)
         reader.failures = self.failures
         if timeline.snapshots:

@@ -16,7 +16,7 @@ from dqlite_py.cli.key_restore.changes import Change
 from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.past import Past
 from dqlite_py.cli.key_restore.periods import period_between, time_of
-from dqlite_py.cli.key_restore.report import label_of, say, warn_of_gaps, warn_of_start
+from dqlite_py.cli.key_restore.report import label_of, say, warn_of_gaps, warn_of_start, warn_of_unread_backups
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.cli.key_restore.undo import span_of
 from dqlite_py.cli.output import format_cell, format_line
@@ -34,6 +34,7 @@ def list_history(past: Past, *, with_routine: bool, as_json: bool) -> None:
     say(f"Source: {log.name}")
     warn_of_start(log, period)
     warn_of_gaps(log, period)
+    warn_of_unread_backups(loader)
     if as_json:
         listing.print_json()
     else:
@@ -59,9 +60,10 @@ class _Listing:
             cells = (self._time_cell(one), one.first, _kind(one), not one.is_missing, label_of(self._log, one))
             click.echo(format_line(list(map(format_cell, cells)), widths))
         if is_empty:
-            click.echo(
-                "Nothing was deleted or overwritten." + " --all also lists routine changes." * (not self._with_routine)
-            )
+            hints = " --all also lists routine changes." * (not self._with_routine)
+            if any(one.is_object and not one.namespace for one in self._selections):
+                hints += " Pass --namespace if the object was not in 'default'."
+            click.echo(f"Found nothing that was deleted or overwritten.{hints}")
         for purpose, command in self._commands():
             click.echo(f"\n{purpose}\n  {command}")
 
@@ -107,9 +109,7 @@ class _Listing:
         if deleted:
             yield "To bring back what was deleted:", deleted
         if self._command((one for one in self._changes() if not (one.is_deletion and one.is_missing)), replace=True):
-            purpose = (
-                f"To {'also ' * bool(deleted)}return existing keys to their version before the first of these changes:"
-            )
+            purpose = f"To {'also ' * bool(deleted)}overwrite existing keys (try it with --dry-run first):"
             yield purpose, self._command(self._changes(), replace=True)
 
     def _command(self, changes: Iterable[Change], *, replace: bool) -> str:

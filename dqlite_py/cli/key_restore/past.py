@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
@@ -61,6 +62,8 @@ class Past:
 
     def read_changes(self, *, keeps_all: bool = False, to_present: bool = True) -> tuple[ChangeLog, HistoryLoader]:
         """Read the sources. Without ``to_present``, the history of a snapshot file ends with that file."""
+        if (since := self.options.since) and (since.unix_s or 0) > time.time():
+            say("Warning: --since is in the future. A time is local unless it ends with Z or an offset.")
         history = self.files.enter_context(open_merged_history())
         loader = HistoryLoader(history, self.selections, self.options.since, keeps_all=keeps_all)
         locations = partial(find_all_backups, self.directory, by_content=True)

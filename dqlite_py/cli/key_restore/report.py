@@ -14,6 +14,7 @@ from dqlite_py.cli.endpoints import CallRefused
 from dqlite_py.cli.key_restore.change_log import ChangeLog
 from dqlite_py.cli.key_restore.changes import Change
 from dqlite_py.cli.key_restore.command_lines import CommandLines
+from dqlite_py.cli.key_restore.history_loader import HistoryLoader
 from dqlite_py.cli.key_restore.keyspace import RestoreRefused
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions
 from dqlite_py.cli.key_restore.periods import describe_time, time_of
@@ -54,7 +55,7 @@ class Report:
                 click.echo("".join(map(self._line, listed)), nl=False)
                 if not self._is_dry and any(step.writes for step in steps):
                     say(f"Committed keys: {format_count(counts[Action.RESTORE] + counts[Action.REPLACE])}")
-        except (DqliteError, CallRefused, KeyboardInterrupt):
+        except (DqliteError, CallRefused, KeyboardInterrupt, BrokenPipeError):
             if counts and not self._is_dry:
                 say(f"The restore is incomplete. Repeat {repetition} to finish it.")
             raise
@@ -116,8 +117,19 @@ def warn_of_gaps(log: ChangeLog, period: Span) -> None:
         when = describe_time(time_of(Span(gaps[0].first, gaps[-1].last), log.times))
         say(
             f"Warning: the history has {'gaps' if gaps[1:] else 'a gap'} {when}. Deletions in a gap cannot be dated, "
-            "and their keys return as they were in the backup before it. Keys that existed only in a gap are lost."
+            "and their keys return as they were in the backup before it. Keys that existed only in a gap are not found."
         )
+
+
+def warn_of_unread_backups(loader: HistoryLoader) -> None:
+    """Say which backups may have further changes."""
+    if loader.failures:
+        say(
+            "Warning: the changes in and after an unreadable backup file are left out, up to the next snapshot. If it "
+            "is damaged, run this command on another server, and save a new snapshot beside that file."
+        )
+    if loader.parent_cluster_id:
+        say(f"For the changes before the last reset or rollback, pass --timeline {loader.parent_cluster_id:x}.")
 
 
 def say(text: str) -> None:

@@ -24,6 +24,7 @@ class Undo:
     period: Span  # selects the same versions again
     first: Change
     last: Change
+    has_deletions: bool
     is_uncertain: bool  # a change lies in a gap of the history
 
     @property
@@ -37,14 +38,15 @@ def find_undo(log: ChangeLog, selection: Selection, period: Span | None, *, repl
     # A user who names a pod or a Lease means it, although it was deleted as a matter of routine.
     for with_routine in (False,) if selection.is_namespace else (False, True):
         ends: tuple[Change, Change] | None = None
-        is_uncertain = False
+        has_deletions = is_uncertain = False
         for one in _changes_to_undo(log, selection, period, with_routine=with_routine, replace=replace):
             ends = (min(ends[0], one), max(ends[1], one, key=lambda each: each.last)) if ends else (one, one)
+            has_deletions |= bool(one.is_deletion)
             is_uncertain |= bool(one.is_uncertain)
         if ends:
             taken = Span(ends[0].first, min((period or ALWAYS).last, log.known.last))
             versions = log.undoing(taken, with_routine=with_routine, revives=replace and selection.is_object)
-            return Undo(selection, versions, taken, *ends, is_uncertain)
+            return Undo(selection, versions, taken, *ends, has_deletions, is_uncertain)
     return None
 
 
@@ -93,7 +95,7 @@ def context_of(log: ChangeLog, undos: Sequence[Undo]) -> Span:
 
 def deleted_along(log: ChangeLog, undos: Sequence[Undo]) -> Iterator[Change]:
     """Yield what was deleted at about the time of restored objects, and is cluster-wide or of a restored definition."""
-    rooted = [one for one in undos if one.selection.kind]
+    rooted = [one for one in undos if one.selection.kind and one.has_deletions]
     for one in log.missing() if rooted else ():
         if not (key := parse_key(one.key)) or any(undo.selection.matches(one.key) for undo in rooted):
             continue

@@ -97,6 +97,7 @@ class Rollback:
                 self._stage(target, progress)
             except SnapshotRefused as error:
                 say(f"The target is checked again when this server has archived its last changes: {error.reason}")
+                say("Until then, the newest archived state is checked instead. Only the target itself can be restored.")
             else:
                 return
         self._stage(newest, progress, is_substitute=target != newest)

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from dqlite_py.cli.installer.k3s import bootstrap_key
 from dqlite_py.cli.main import main
 from dqlite_py.status.formatting import format_timestamp
 from tests.cli.key_restore.memory_cluster import LEASE
@@ -220,6 +221,13 @@ def test_a_custom_resource_is_found_by_its_short_name(cluster):
     cluster.put(TILLS, json.dumps(definition).encode())
     cluster.delete(TILL)
     assert (cluster.restore("-n", "shop", "--object=tl/one").code, cluster.commits) == (0, [[TILL]])
+
+
+def test_damaged_bootstrap_data_stops_no_unencrypted_object(cluster, tmp_path):
+    (tmp_path / "token").write_text("secret")
+    cluster.put(bootstrap_key("secret").encode(), b"damaged")
+    cluster.delete(key := add(cluster, "Secret", "shop/a"))
+    assert (cluster.restore("-n", "shop", "--k3s-token-file", tmp_path / "token").code, cluster.commits) == (0, [[key]])
 
 
 def test_a_time_within_the_history_needs_no_archive(cluster):
