@@ -68,6 +68,11 @@ class ApiClient:
             raise ApiError(response.status, f"{method} {path}: {_reason(content)}")
         return content
 
+    def close(self) -> None:
+        """Close the connection of the calling thread."""
+        if connection := getattr(self._own, "connection", None):
+            connection.close()
+
     def get(self, path: str) -> Any:
         return self.call("GET", path)
 

@@ -13,7 +13,7 @@ from typing import Final
 K3S_FILES: Final = "tests/install/test_real_k3s*.py"  # `make k3s` runs them
 DIRECTORIES_BY_GROUP: Final = {
     "tests/replication": "raft journal vfs sqlite replica peers simulation",
-    "tests/recovery": "backup cluster operators transfer upgrade",
+    "tests/recovery": "accidents backup cluster operators transfer upgrade",
     "tests/sql": "sql user_sql sqltext session client",
     "tests/clients": "conformance differential django interop libraries libsql_clients migrations redirection",
     "tests/install": "install",

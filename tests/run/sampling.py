@@ -14,6 +14,7 @@ from tests.run.levels import LEVEL, seed_key
 
 NIGHTLY_ONLY: Final = (
     # Tests of the test tools.
+    "tests/accidents/test_accidents.py::test_the_rules_find_",
     "tests/bench/",
     "tests/jepsen/",
     "tests/kubernetes/soak/",
@@ -23,6 +24,8 @@ NIGHTLY_ONLY: Final = (
     # Exhaustive sweeps, of which the quick tests run a sample.
     "tests/client/cancellation/test_random_cancellations.py::test_an_interruption_at_each_wait_",
     "tests/replica/test_replica_power_cuts.py",
+    # It installs three versions of Kubernetes.
+    "tests/accidents/test_accidents.py::test_an_upgraded_",
     # Large amounts of data or load.
     "tests/interop/test_go_client_load.py",
     "tests/interop/test_many_leases.py",

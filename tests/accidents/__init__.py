@@ -1,0 +1,1 @@
+"""Random accidents on a real Kubernetes control plane, which ``snapshot restore`` must undo."""

@@ -1,0 +1,31 @@
+"""A sample of the accidents, and proof that their rules find the defects of a release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.accidents.seeds import broken_rules, run_seeds
+
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(3600)]
+
+
+def series(seed: int) -> range:
+    """Return the seeds for one control plane. Three consecutive series contain every accident."""
+    return range(3 * seed, 3 * seed + 3)
+
+
+@pytest.mark.parametrize("seed", range(9))
+def test_a_restore_undoes_the_accident_and_nothing_else(seed: int, tmp_path: Path) -> None:
+    assert run_seeds(series(seed), tmp_path) == {one: [] for one in series(seed)}
+
+
+@pytest.mark.parametrize("seed", range(9, 12))
+def test_an_upgraded_cluster_recovers_applications_from_before_the_upgrade(seed: int, tmp_path: Path) -> None:
+    assert run_seeds(series(seed), tmp_path, upgraded=True) == {one: [] for one in series(seed)}
+
+
+def test_the_rules_find_the_defects_of_release_0_5_0(tmp_path: Path) -> None:
+    violations = run_seeds(range(1, 2), tmp_path, release="0.5.0")[1]
+    assert broken_rules(violations) >= {"silently missing", "not restored", "healthy pod deleted", "work ran again"}
