@@ -41,6 +41,7 @@ class LogReplayer:
         self._writes = WriteChain(self._base.index)
         self._unchecked = {database.creation_index for database in base.manifest.databases}
         self._dropped: set[int] = set()  # according to ``require_base_contains``
+        self._decoded: tuple[ArchivedEntry | None, entries.EntryContent | None, KvEntryMetadata | None] = (None,) * 3
         self.is_base_proven = False  # set by a caller that has compared the base's history mark
         self.revision = base.manifest.revision
         self.next_revision = 0  # set by a caller that stops before an entry: the revision after it
@@ -121,16 +122,18 @@ class LogReplayer:
 
     def keyspace_metadata(self, change: ArchivedEntry) -> KvEntryMetadata | None:
         """Return the keyspace's state after the log entry ``change``; None if the entry does not change it."""
-        if (
-            change.log_index <= self._base.index
-            or entries.database_id_of(change.data or b"") != self._etcd_creation_index
-        ):
-            return None
-        content = entries.decode(change.data or b"")
-        if isinstance(content, entries.TransactionPartEntry):
-            content = content.content  # only the last part has metadata
-        assert isinstance(content, entries.FramesEntry)
-        return decode_kv_metadata(content.metadata) if content.metadata else None
+        return self._decode(change)[1]
+
+    def _decode(self, change: ArchivedEntry) -> tuple[entries.EntryContent | None, KvEntryMetadata | None]:
+        """Callers inspect an entry before they apply it, so the result is kept until the next entry."""
+        if self._decoded[0] is not change:
+            content, metadata = entries.decode(change.data or b""), None
+            write = content.content if isinstance(content, entries.TransactionPartEntry) else content
+            if isinstance(write, entries.FramesEntry) and write.database_id == self._etcd_creation_index:
+                has_effect = write.metadata and change.log_index > self._base.index  # only a last part has metadata
+                metadata = decode_kv_metadata(write.metadata) if has_effect else None
+            self._decoded = change, content, metadata
+        return self._decoded[1:]
 
     def apply(self, change: ArchivedEntry) -> None:
         """Apply one archived log entry to the database files that are being restored.
@@ -142,8 +145,8 @@ class LogReplayer:
         if is_new and change.term < self._position[1]:
             raise HistoryMismatch(reason=f"entry {change.log_index} has a lower term than the entry before it")
         if change.data is not None:
-            self.revision = self.etcd_revision_after_entry(change)
-            content = entries.decode(change.data)
+            content, metadata = self._decode(change)
+            self.revision = metadata.revision if metadata else self.revision
             if is_new:
                 self._writes.add(change.log_index, content)
             self._apply_content(change.log_index, content, is_new)
@@ -221,20 +224,19 @@ class LogReplayer:
     def _write_pages(self, content: entries.FramesEntry) -> None:
         source = self._source(content.database_id)
         page_size = frames.encoded_page_size(content.frames)
-        with open(source.path, "r+b") as file:
-
-            def previous_image(number: int) -> bytes:
-                file.seek((number - 1) * page_size)
-                return file.read(page_size)
-
-            batch = frames.decode(content.frames, previous_image)
+        file = os.open(source.path, os.O_RDWR)  # a buffered file would take a third of the time of a small entry
+        try:
+            batch = frames.decode(content.frames, lambda number: os.pread(file, page_size, (number - 1) * page_size))
             for number, image in batch.pages:
                 if not image:
                     raise SnapshotRefused(
                         reason=f"page {number} of database {source.name} differs from the page that the next "
                         "change expects"
                     )
-                file.seek((number - 1) * page_size)
-                file.write(image)
-            if file.seek(0, os.SEEK_END) != batch.page_count * page_size:
-                file.truncate(batch.page_count * page_size)
+                written = 0
+                while written < page_size:
+                    written += os.pwrite(file, image[written:], (number - 1) * page_size + written)
+            if os.lseek(file, 0, os.SEEK_END) != batch.page_count * page_size:
+                os.ftruncate(file, batch.page_count * page_size)
+        finally:
+            os.close(file)
