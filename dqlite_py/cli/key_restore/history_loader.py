@@ -66,7 +66,7 @@ class HistoryLoader:
         scopes = {one.scope for one in selections}
         self._namespaces = {"", *scopes} if all(scopes) else None
         self._is_wanted = lru_cache(_CACHED_KEYS)(self._concerns)
-        self._is_bookkeeping = lru_cache(_CACHED_KEYS)(is_bookkeeping)
+        self._is_renewed = lru_cache(_CACHED_KEYS)(_is_renewed)
         self._live_from: int | None = None
 
     def load_own(
@@ -148,7 +148,7 @@ class HistoryLoader:
     def _thinned(self, versions: Iterable[Version]) -> Iterator[Version]:
         held: dict[tuple[bytes, int], Version] = {}
         for one in filter(self._is_useful, versions):
-            if self._keeps_all or not (one.create_revision and (one.lease or self._is_bookkeeping(one.key))):
+            if self._keeps_all or not (one.create_revision and (one.lease or self._is_renewed(one.key))):
                 yield one
                 continue
             held[one.key, one.create_revision] = one
@@ -226,6 +226,11 @@ def load_commit_times(history: MergedHistory, cluster: Keyspace) -> None:
     history.times.add_commits(commits)
     # This machine's clock may be behind the cluster's.
     history.times.add_sighting(revision, max(now_s, *(unix_s for number, unix_s in commits if number <= revision)))
+
+
+def _is_renewed(key: bytes) -> bool:
+    """Return whether only a key's last version matters. Old bootstrap data has the keys for old Secrets."""
+    return is_bookkeeping(key) and not key.startswith(K3S_BOOTSTRAP_PREFIX)
 
 
 def _end_of(base: _Base) -> int:

@@ -599,7 +599,8 @@ def set_encryption_key(cluster, name, token="token"):
     keys = [{"name": name, "secret": b64encode(os.urandom(32)).decode()}]
     config = json.dumps({"resources": [{"providers": [{"aescbc": {"keys": keys}}, {"identity": {}}]}]})
     files = json.dumps({"EncryptionConfig": {"Content": b64encode(config.encode()).decode()}}).encode()
-    cluster.delete(bootstrap_key("token").encode())
+    if token != "token":
+        cluster.delete(bootstrap_key("token").encode())
     cluster.put(bootstrap_key(token).encode(), encrypt_bootstrap(token, files))
     header = f"k8s:enc:aescbc:v1:{name}:".encode()
     add(cluster, "Secret", "kube-system/serving", header=header)
@@ -672,6 +673,14 @@ def test_after_a_switch_to_secretbox_the_refusal_names_the_provider_instead_of_t
     note = cluster.restore("-n", "shop", token_option(cluster, "token")).note("secrets/shop/password")
     assert "secretbox" in note
     assert "--k3s-token-file" not in note
+
+
+def test_a_secret_returns_after_k3s_has_overwritten_its_keys_twice(cluster):
+    cluster.delete(secret := add(cluster, "Secret", "shop/password", header=set_encryption_key(cluster, "first")))
+    for name in ("second", "third"):
+        set_encryption_key(cluster, name)
+    cluster.restore("-n", "shop", token_option(cluster, "token"))
+    assert read(cluster, secret).kind == "Secret"
 
 
 def test_a_rotation_between_the_plan_and_the_commit_is_noticed(cluster):
