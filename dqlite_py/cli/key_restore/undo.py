@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
@@ -94,13 +95,18 @@ def context_of(log: ChangeLog, undos: Sequence[Undo]) -> Span:
 
 
 def deleted_along(log: ChangeLog, undos: Sequence[Undo]) -> Iterator[Change]:
-    """Yield what was deleted at about the time of restored objects, and is cluster-wide or of a restored definition."""
+    """Yield what was deleted along with restored or missing objects, and is cluster-wide or of their definition."""
     rooted = [one for one in undos if one.selection.kind and one.has_deletions]
-    for one in log.missing() if rooted else ():
+    missing = [one for one in log.missing() if parse_key(one.key)] if rooted else []
+    selected = [span_of(one) for one in missing if any(undo.selection.matches(one.key) for undo in rooted)]
+    for one in missing:
         if not (key := parse_key(one.key)) or any(undo.selection.matches(one.key) for undo in rooted):
             continue
         related = (undo for undo in rooted if not key.namespace or any(map(undo.selection.names, key.containers)))
-        if any(_is_near(log, one, undo) for undo in related):
+        at = bisect_left(selected, span_of(one))
+        neighbours = () if key.namespace else selected[max(0, at - 1) : at + 1]
+        is_beside_missing = any(are_close(span_of(one), other, log.times) for other in neighbours)
+        if is_beside_missing or any(_is_near(log, one, undo) for undo in related):
             yield one
 
 

@@ -96,6 +96,13 @@ def test_a_manifest_that_deletes_its_namespace_last_returns_and_names_its_cluste
     assert cluster.commits == [[SHOP, settings, job], [role]]
 
 
+def test_a_later_deletion_does_not_hide_the_cluster_wide_objects_of_an_accident(cluster):
+    cluster.delete(add(cluster, "ClusterRole", "web"), add(cluster, "ConfigMap", "shop/web"))
+    pause(cluster)
+    cluster.delete(add(cluster, "Pod", "shop/debug"))
+    assert cluster.restore("-n", "shop").listed("missing") == ["configmaps/shop/web", "clusterroles/web"]
+
+
 def test_an_earlier_namespace_of_the_same_name_contributes_nothing(cluster):
     edit(cluster, "shop/a", "first")
     add(cluster, "ConfigMap", "shop/b")
