@@ -49,6 +49,7 @@ class _Listing:
         self._period = period
         self._with_routine = with_routine
         self._lines = CommandLines()
+        self._dependents = set(self._find_dependents())
 
     def print_table(self) -> None:
         widths = (21, max(len("revision"), len(str(self._log.known.last))), len("overwritten"), len("exists"), 0)
@@ -78,8 +79,19 @@ class _Listing:
         named = [one for one in self._selections if one.is_object]
         for one in self._log.changes(self._period, with_minor=self._with_routine or bool(named)):
             is_shown = self._with_routine or not one.is_minor
-            if any(each.matches(one.key) for each in (self._selections if is_shown else named * one.is_deletion)):
+            selections = self._selections if is_shown else named * one.is_deletion
+            if any(each.matches(one.key) for each in selections) or (is_shown and self._is_dependent(one)):
                 yield one
+
+    def _is_dependent(self, change: Change) -> bool:
+        return change.is_deletion and (change.first, change.key) in self._dependents
+
+    def _find_dependents(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the revision and the key of each object that was deleted with a named one, and returns with it."""
+        for selection in (one for one in self._selections if one.is_object):
+            for root in (one for one in self._log.deletions(self._period) if selection.matches(one.key)):
+                cascade = self._log.undoing(span_of(root), with_routine=root.is_routine, revives=False)
+                yield from ((root.first, one.key) for one in selection.read(cascade))
 
     def _time_cell(self, change: Change) -> str:
         earliest, latest = (format_timestamp(one) if one else "" for one in time_of(span_of(change), self._log.times))

@@ -221,6 +221,14 @@ def test_repeated_selections_add_up(cluster, words, code, has_revision):
     assert (cluster.restore(*words.split(), *state).code, cluster.state()) == (code, before)
 
 
+def test_the_history_of_an_object_lists_the_dependents_that_return_with_it(cluster):
+    add_till(cluster)
+    owned, unrelated = add(cluster, "Secret", "shop/a", owner=TILL), add(cluster, "Secret", "shop/b")
+    cluster.delete(TILLS, TILL, unrelated, owned)
+    rows = cluster.history("--object=crd/tills.example.test", "-o", "json").changes
+    assert [one["key"].encode() for one in rows] == [TILLS, TILL, owned]
+
+
 def test_a_custom_resource_is_found_by_its_short_name(cluster):
     add_till(cluster)
     definition = json.loads(cluster.state()[TILLS])
