@@ -52,7 +52,7 @@ class _Chosen:
     def names(self, key: ObjectKey) -> bool:
         return any(one.names(key) for one, _ in self.parts)
 
-    def read(self, _source: Keyring) -> Iterator[KeyValue]:
+    def read(self) -> Iterator[KeyValue]:
         versions = (version for one, keyspace in self.parts for version in one.read(keyspace))
         # Objects can share dependents. Prefixes do not overlap, and may not fit in memory.
         return iter({one.key: one for one in versions}.values()) if self.has_roots else versions
@@ -132,7 +132,7 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
 
 
 def _side_of(period: Span, change: Change) -> int:
-    """No suggested command crosses an end of the period, because the user has drawn a line there."""
+    """No suggested command crosses an end of the period, which the user may have chosen to exclude a deletion."""
     return (change.first > period.last) - (change.last < period.first)
 
 

@@ -1,4 +1,4 @@
-"""What both commands need first: the connection, k3s's tokens, and the changes in the sources that the user chose."""
+"""The connection, the tokens of k3s, and the sources that the restore and history commands read."""
 
 from __future__ import annotations
 

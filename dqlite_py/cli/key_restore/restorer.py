@@ -31,7 +31,7 @@ class Restorable(Protocol):
     def has_roots(self) -> bool:
         """Whether the user selected a namespace or an object, and not only prefixes."""
 
-    def read(self, source: Keyring, /) -> Iterable[KeyValue]:
+    def read(self) -> Iterable[KeyValue]:
         """Yield every selected key once. Each call starts from the beginning."""
 
     def names(self, key: kubernetes.ObjectKey, /) -> bool:
@@ -62,9 +62,9 @@ class Restorer:
         keyspaces = (self.cluster, source.keyspace)
         has_objects = self.selection.has_roots or any(one.get(kubernetes.SYSTEM_NAMESPACE_KEY) for one in keyspaces)
         if has_objects:
-            objects = [one for one in self.selection.read(source) if _is_object(one.key)]
+            objects = [one for one in self.selection.read() if _is_object(one.key)]
             yield from self._restore_objects(objects, source, max_bytes)
-        keys = (one for one in self.selection.read(source) if not (has_objects and _is_object(one.key)))
+        keys = (one for one in self.selection.read() if not (has_objects and _is_object(one.key)))
         steps = (_plain_step(one, max_bytes, is_kubernetes=has_objects) for one in keys)
         yield from map(self._restore_plain_keys, split_into_commits(steps, max_bytes))
 
