@@ -16,7 +16,8 @@ from dqlite_py.cli.go_flags import WrongFlag
 from dqlite_py.cli.installer import leaving, operations
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE, USAGE, Request, command_name, parse_install, parse_set
 from dqlite_py.cli.installer.flags import read_text
-from dqlite_py.cli.installer.installed import installed_settings, is_installed, join_token
+from dqlite_py.cli.installer.installed import installed_settings, is_installed
+from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.recovery.unfinished import unfinished_recoveries

@@ -6,9 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.credentials import K3S_TOKEN_SEPARATOR, stored_token
 from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, read_flags, read_text
-from dqlite_py.cli.installer.k3s import derived_secret, read_k3s
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record
 from dqlite_py.cli.installer.settings import Settings, read_variables, resolve
 from dqlite_py.cli.installer.steps import warn
@@ -84,12 +82,3 @@ def installed_address(layout: Layout, *, with_moves: bool = True) -> str:
     if not given.only("initial-advertise-peer-urls|initial-cluster|config-file"):  # 0.4.0 recorded no address
         hosts += [urlsplit(url).hostname for url in last_peer_urls(str(layout.data))]
     return next(filter(None, (moved, *hosts)), "")
-
-
-def join_token(settings: Settings) -> str:
-    """Return the one token that a new machine needs. It includes k3s's token unless that is derived."""
-    token = stored_token(settings)
-    if settings.layout.instance or not (k3s := read_k3s()).uses(settings.layout, [settings.client_url]):
-        return token
-    secret = k3s.stored_secret() or k3s.next_secret()
-    return token if secret in ("", derived_secret(token)) else f"{token}{K3S_TOKEN_SEPARATOR}{secret}"

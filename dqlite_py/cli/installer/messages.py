@@ -14,10 +14,10 @@ from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, DEFAULT_HISTORY, Ch
 from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
 from dqlite_py.cli.installer.facts import Command, Contact, Facts, K3sFacts
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
-from dqlite_py.cli.installer.installed import join_token
 from dqlite_py.cli.installer.k3s import K3S_UNIT
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
+from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import FALLBACK_COMMAND_DIRECTORY, Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import say, warn
