@@ -6,11 +6,12 @@ import os
 from collections.abc import Iterator
 
 from dqlite_py.cli.installer.k3s import Datastore, K3s, read_k3s, unit_drop_in
-from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, read_record
+from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout
 from dqlite_py.cli.installer.ownership import CHECKING
+from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import drift
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT, virtual_ip_problem
-from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.errors import DqliteError
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.problem import Finding
 
@@ -26,19 +27,22 @@ _K3S_UNINSTALLED = Finding(
 
 def local_k3s_findings(view: ClusterView) -> list[Finding]:
     """Return the problems of this machine's k3s, if the default service belongs to the cluster in ``view``."""
-    identity = Layout().data / "identity.json"
-    if not os.access(identity, os.R_OK):  # there is no service, or the user is not root
-        return []
+    if not (os.access(Layout().state, os.R_OK) and os.path.exists(Layout().flags_file)):
+        return []  # there is no service, or the user is not root
+    from dqlite_py.cli.installer import installed  # other machines do not need this module
+
     try:
-        cluster_id = read_record(identity).get("cluster_id")
-        if not any(f"{report.status.header.cluster_id:016x}" == cluster_id for report in view.reports):
+        settings = installed.installed_settings(Layout.of(""))
+        cluster_id = installed.installed_identity(settings).cluster_id
+        if not any(report.status.header.cluster_id == cluster_id for report in view.reports):
             return []
-        return list(_findings(view, Layout.of(""), read_k3s()))
-    except (StartRefused, OSError) as error:
+        return list(_findings(view, settings, read_k3s()))
+    except (DqliteError, OSError) as error:
         return [Finding(f"cannot tell which datastore k3s uses: {error}", is_advisory=True)]
 
 
-def _findings(view: ClusterView, layout: Layout, k3s: K3s) -> Iterator[Finding]:
+def _findings(view: ClusterView, settings: Settings, k3s: K3s) -> Iterator[Finding]:
+    layout = settings.layout
     is_expected = unit_drop_in(layout).exists()  # k3s-uninstall.sh leaves this file
     if not k3s.program:
         if is_expected:
@@ -50,19 +54,17 @@ def _findings(view: ClusterView, layout: Layout, k3s: K3s) -> Iterator[Finding]:
         problem = f"k3s on this machine does not use this datastore; it has {k3s.datastore.value}"
         yield Finding(problem, remedy, is_advisory=not is_expected)
     elif is_expected:
-        yield from _drift(layout, k3s)
+        yield from _drift(settings, k3s)
     if problem := virtual_ip_problem(layout):
         remedy = f"see `journalctl -u {VIRTUAL_IP_UNIT}`"
         yield Finding(f"this machine cannot take the virtual IP: {problem}", remedy, is_advisory=problem == CHECKING)
 
 
-def _drift(layout: Layout, k3s: K3s) -> Iterator[Finding]:
-    from dqlite_py.cli.installer.installed import installed_settings  # other machines do not need these modules
-    from dqlite_py.cli.installer.k3s_state import own_client
+def _drift(settings: Settings, k3s: K3s) -> Iterator[Finding]:
+    from dqlite_py.cli.installer.k3s_state import own_client  # other machines do not need this module
 
     try:
-        settings = installed_settings(layout)
-        state = own_client(layout, settings.local_url).read_state(is_serializable=True)
+        state = own_client(settings.layout, settings.local_url).read_state(is_serializable=True)
     except DqliteError as error:
         yield Finding(f"cannot compare k3s's settings with the cluster's: {error}", is_advisory=True)
     else:

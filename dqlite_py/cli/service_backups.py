@@ -18,7 +18,6 @@ from dqlite_py.backup import s3, snapshot_names, storage
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
 from dqlite_py.cli.installer.layout import Layout
-from dqlite_py.cli.service_unit import find_unit_file, read_command
 from dqlite_py.errors import DqliteError
 from dqlite_py.system.escaping import printable
 
@@ -49,7 +48,7 @@ class ServiceBackups:
 @cache  # a command reads the settings once
 def service_backups() -> ServiceBackups | None:
     """Return the backup settings of the installed service; None if there is none or they are unreadable."""
-    from dqlite_py.cli.installer.installed import installed_settings
+    from dqlite_py.cli.installer.installed import backup_destinations, installed_settings
 
     try:
         layout = Layout.of(os.environ.get(INSTANCE_VARIABLE, ""))
@@ -59,14 +58,10 @@ def service_backups() -> ServiceBackups | None:
             _say(f"Only root can find the backups and credentials of {layout.unit}.")
             return None
         settings = installed_settings(layout)
-        variables = read_command(layout.unit)[1] if find_unit_file(layout.unit) else settings.variables
     except (DqliteError, OSError) as error:
         _say(f"Cannot read the backup settings of the installed service: {error}")
         return None
-    destination = settings.configured.value("snapshot-dir") or f"{os.path.realpath(settings.data_directory)}-snapshots"
-    places = filter(None, (destination, settings.configured.value("snapshot-mirror")))
-    locations = tuple(place if s3.is_s3_url(place) else str(layout.state / place) for place in places)
-    return ServiceBackups(layout.unit, locations, variables)
+    return ServiceBackups(layout.unit, backup_destinations(settings), settings.variables)
 
 
 def find_backups(directory: str) -> str:

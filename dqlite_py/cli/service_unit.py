@@ -6,14 +6,15 @@ import grp
 import os
 import pwd
 import re
-import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from glob import glob
 from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
+from dqlite_py.cli.unit_syntax import SPECIFIER, expand_variables, split_words, unquoted, written_command
 from dqlite_py.errors import StartRefused
 
 _PROPERTIES: Final = "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
@@ -51,15 +52,15 @@ class SystemdUnit:
 def systemctl(*words: str) -> str:
     """Run systemctl and return its output; raise StartRefused with its message if it fails."""
     try:
-        done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)  # noqa: S603, S607
+        done = subprocess.run(["systemctl", *words], capture_output=True, check=False)  # noqa: S603, S607
     except FileNotFoundError:
         raise StartRefused(
             reason="this machine has no systemd; stop the server, and run it once with its usual "
             "flags and --cluster-reset (docs/disaster-recovery.md)"
         ) from None
     if done.returncode:
-        raise StartRefused(reason=f"`systemctl {' '.join(words)}` failed: {done.stderr.strip()}")
-    return done.stdout
+        raise StartRefused(reason=f"`systemctl {' '.join(words)}` failed: {os.fsdecode(done.stderr).strip()}")
+    return os.fsdecode(done.stdout)
 
 
 def is_service_running(name: str) -> bool:
@@ -86,15 +87,34 @@ def read_command(name: str, defaults: Mapping[str, str] | None = None) -> tuple[
     """Return the command line of any unit, and its variables on top of ``defaults``. Raises StartRefused."""
     pairs = _show(name)
     environment = dict(defaults or {})
-    environment |= dict(word.partition("=")[::2] for word in shlex.split(dict(pairs).get("Environment", "")))
-    for key, value in pairs:
-        path = Path(value.rpartition(" (ignore_errors=")[0])
-        if key == "EnvironmentFiles" and path.is_file():
-            environment |= parse_environment(path.read_text())
-    words = parse_exec_start(systemctl("cat", name), environment, name)
-    if not words:
+    assignments = split_words(dict(pairs).get("Environment", ""))
+    environment |= dict(unquoted(word, also_escaped="$`").partition("=")[::2] for word in assignments)
+    for pattern in (value.rpartition(" (ignore_errors=")[0] for key, value in pairs if key == "EnvironmentFiles"):
+        for path in sorted(filter(os.path.isfile, glob(pattern))):
+            environment |= parse_environment(Path(path).read_text(errors="surrogateescape"))
+    prefix, written = written_command(systemctl("cat", name).replace("\r\n", "\n"))
+    if not (words := _loaded_command(name, written)):
         raise StartRefused(reason=f"{name} is masked or has no ExecStart=")
-    return words, environment
+    return words if ":" in prefix else expand_variables(words, environment), environment
+
+
+def _loaded_command(name: str, written: list[str]) -> list[str]:
+    """Return the arguments that systemd has loaded, unless its next reload will replace them with ``written``.
+
+    systemctl joins the arguments with spaces, so ``written`` must show where each one ends. busctl
+    would keep them apart, but it needs a D-Bus daemon, which small systems lack.
+    """
+    shown = systemctl("show", "--property=ExecStart", "--value", name)
+    commands: list[tuple[str, str]] = re.findall(r"(?s)\{ path=(.*?) ; argv\[\]=(.*?) ; ignore_errors=", shown)
+    program, joined = commands[-1] if commands else ("", "")
+    pattern = " ".join(f"({'.*?'.join(map(re.escape, word.split(SPECIFIER)))})" for word in written)
+    if written and (match := re.fullmatch(pattern, joined)):
+        return [program, *match.groups()[1:]]
+    if systemctl("show", "--property=NeedDaemonReload", "--value", name).strip() != "yes":
+        return [program, *joined.split()[1:]] if program else []
+    if any(SPECIFIER in word for word in written):
+        raise StartRefused(reason=f"{name} has changed on disk; run `systemctl daemon-reload`, and repeat the command")
+    return written
 
 
 def read_unit(name: str) -> SystemdUnit:
@@ -142,26 +162,9 @@ def _split(name: str, words: Sequence[str]) -> tuple[Sequence[str], Sequence[str
         raise StartRefused(reason=f"ExecStart= of {name} is invalid: {error}") from None
 
 
-def parse_exec_start(unit_text: str, environment: Mapping[str, str], name: str = "the unit") -> list[str]:
-    """Return the arguments of the unit's last ExecStart= line, expanded as systemd does.
-
-    Raises StartRefused if the line has a specifier such as %H, whose value only systemd knows.
-    """
-    text = re.sub(r"^[ \t]*[#;].*\n", "", unit_text, flags=re.MULTILINE).replace("\\\n", " ")
-    line = ["", *re.findall(r"^[ \t]*ExecStart[ \t]*=(.*)", text, re.MULTILINE)][-1]
-    if "%" in line.replace("%%", ""):
-        raise StartRefused(reason=f"ExecStart= of {name} contains a % specifier; replace it with its value")
-
-    def expand(match: re.Match[str]) -> str:
-        return environment.get(match[1], "") if match[1] else "$"
-
-    words = []
-    for word in shlex.split(line.replace("%%", "%")):
-        if re.fullmatch(r"\$\w+", word):
-            words += shlex.split(environment.get(word[1:], ""))
-        else:
-            words.append(re.sub(r"\$\$|\$\{(\w+)\}", expand, word))
-    return words
+def parse_exec_start(unit_text: str, environment: Mapping[str, str]) -> list[str]:
+    """Return the command line in one unit file, without asking systemd. Arguments with a specifier are omitted."""
+    return expand_variables((word for word in written_command(unit_text)[1] if SPECIFIER not in word), environment)
 
 
 def parse_environment(text: str) -> dict[str, str]:

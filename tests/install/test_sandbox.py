@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from random import Random
 
 import pytest
 
-from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
+from dqlite_py.cli.service_unit import parse_environment
 from harness.systemd.machine import INSTALL, UNITS, SystemdMachine
 from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ODD, ROOT_HOME, SETTINGS, wait_for_backup
 
@@ -201,11 +202,32 @@ def test_recovery_reads_a_unit_as_systemd_does(machine: SystemdMachine, seed: in
     variables = "".join(lines) + "ONE=a b\n"
     (machine.path / "etc/variables").write_text(variables)
     words = '"a b%%c$$d\\"e\\\\f" \\\n# a comment\n  ${ONE} x${ONE}y $ONE \'g h\''
-    unit = f"[Service]\nType=oneshot\nEnvironmentFile=/etc/variables\nExecStart=/record {words}\n"
+    parts = ["a", "é", "2%,", "%%", "%H", "%n", "$$", "${TWO}", r"\x41", r"\s", r"\n", r"\\", "' ; '", '""', r"'\' '"]
+    words += "".join(f" {''.join(random.choices(parts, k=random.randint(1, 4)))}" for _ in range(100)) + " 5%"
+    start = random.choice(["/record", "-/record", "@/record other", ":/record"])
+    unit = '[Service]\nType=oneshot\nEnvironmentFile=/etc/variable*\nEnvironment="TWO=$a `b`\\t"\n'
+    unit += f"ExecStart=/bin/false\nExecStart=\nExecStart={start} {words}\n"
     (machine.path / UNITS / "probe.service").write_text(unit)
     (machine.path / "record").write_text('#!/bin/sh\nenv -0 >/env; printf "%s\\0" "$0" "$@" >/argv\n')
     machine.check_output("chmod +x /record && systemctl start probe")
     seen = dict(pair.split("=", 1) for pair in (machine.path / "env").read_text().split("\0")[:-1])
     parsed = parse_environment(variables)
     assert parsed == {name: value for name, value in seen.items() if name[0] == "V" or name == "ONE"}
-    assert parse_exec_start(unit, parsed) == (machine.path / "argv").read_text().split("\0")[:-1]
+    machine.link_program()
+    assert command_of(machine, "probe") == (machine.path / "argv").read_text().split("\0")[:-1]
+
+
+def command_of(machine: SystemdMachine, unit: str) -> list[str]:
+    code = f'import json, dqlite_py.cli.service_unit as s; print(json.dumps(s.read_command("{unit}")[0]))'
+    return json.loads(machine.check_output(f"/opt/dqlite-py/bin/python -c '{code}'"))
+
+
+def test_an_edited_command_counts_before_systemd_has_reloaded_it(machine: SystemdMachine) -> None:
+    machine.link_program()
+    unit, head = machine.path / UNITS / "probe.service", "[Service]\nRemainAfterExit=yes\n"
+    unit.write_text(f"{head}ExecStart=/bin/true %H\n")
+    machine.check_output("systemctl start probe")
+    unit.write_text(f"{head}Nice=1\nExecStart=/bin/true %H\n")
+    assert command_of(machine, "probe") == ["/bin/true", machine.name]
+    unit.write_text(f"{head}ExecStart=/bin/true 'below 5%'\n")
+    assert command_of(machine, "probe") == ["/bin/true", "below 5%"]

@@ -1,18 +1,33 @@
-"""Finds an installed service and its settings. This module only reads."""
+"""Finds an installed service, and its settings, identity, backups and cluster. This module only reads.
+
+Commands act on the effective settings, which include systemd's drop-ins. Only an installation starts from
+the saved flags, because it must not copy a drop-in into the files that it writes.
+"""
 
 from __future__ import annotations
 
+import json
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, read_flags, read_text
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags, read_text
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record
+from dqlite_py.cli.installer.membership import Identity, other_peer_urls, read_identity
 from dqlite_py.cli.installer.settings import Settings, read_variables, resolve
 from dqlite_py.cli.installer.steps import warn
-from dqlite_py.cli.service_unit import find_unit_file, parse_exec_start
+from dqlite_py.cli.service_unit import SystemdUnit, find_unit_file, parse_exec_start, read_unit
+from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig, load
 from dqlite_py.config.data_directory import followed_address, has_member_data, last_peer_urls
 from dqlite_py.errors import StartRefused
+
+ONE_TIME_FLAGS: Final = f"{RESTORE_FLAGS}|force-new-cluster"  # a unit may still have them from an earlier start
+PROXY_CACHE_FILE: Final = "proxy.json"  # in the service's working directory
+_PREFIXES: Final = (ETCD_ENV_PREFIX, ENV_PREFIX)  # the later one takes precedence
 
 
 def is_installed(layout: Layout) -> bool:
@@ -22,10 +37,119 @@ def is_installed(layout: Layout) -> bool:
 
 
 def installed_settings(layout: Layout) -> Settings:
-    """Return the settings of a service that has been installed."""
+    """Return the effective settings of an installed service. Raises StartRefused and InvalidSetting.
+
+    The saved flags stand in if systemd does not run, or if it has no usable unit.
+    """
     if not layout.flags_file.exists():
         raise not_installed(layout)
-    return resolve(layout, saved_flags(layout), installed_address(layout))
+    if unit := _usable_unit(layout):
+        return unit_settings(layout, unit)
+    settings = resolve(layout, saved_flags(layout), installed_address(layout))
+    return _effective(settings, settings.flags, settings.variables, str(layout.state))
+
+
+def _usable_unit(layout: Layout) -> SystemdUnit | None:
+    try:
+        return read_unit(layout.unit) if find_unit_file(layout.unit) else None
+    except PermissionError:  # only root can read the environment file, and a dry run needs no root
+        return None
+    except StartRefused as error:
+        warn(f"{error.reason}; using the settings in {layout.flags_file}")
+        return None
+
+
+def unit_settings(layout: Layout, unit: SystemdUnit) -> Settings:
+    """Return the effective settings of a unit, which need not be the installer's. Raises as ``installed_settings``."""
+    saved, path = readable_flags(layout), config_file_of(unit)
+    given = saved.without("config-file").plus([f"--config-file={path}"] if path else [])
+    settings = replace(resolve(layout, given, installed_address(layout)), saved=saved, config_file=path)
+    flags = settings.flags if path else Flags(tuple(unit.flags))
+    return _after_move(_effective(settings, flags, unit.environment, unit.working_directory))
+
+
+def _effective(settings: Settings, flags: Flags, environment: Mapping[str, str], directory: str) -> Settings:
+    """Return settings whose flags have each value that the server uses, once, and whose variables have none."""
+    values = {} if settings.config_file else _variable_settings(environment)  # a file replaces the variables
+    words = {name: f"--{name}={value}" for name, value in values.items() if name != "token"}
+    words |= {name_of(word): word for word in flags}
+    for name in ("data-dir", "snapshot-dir", "snapshot-mirror"):
+        if (place := words.get(name, "").partition("=")[2]) and "://" not in place:
+            words[name] = f"--{name}={Path(directory, place)}"
+    others = {key: value for key, value in environment.items() if not key.startswith(_PREFIXES)}
+    return replace(settings, flags=Flags(tuple(words.values())), variables=others)
+
+
+def _variable_settings(environment: Mapping[str, str]) -> dict[str, str]:
+    return {
+        key.removeprefix(prefix).lower().replace("_", "-"): value
+        for prefix in _PREFIXES
+        for key, value in environment.items()
+        if key.startswith(prefix) and value
+    }
+
+
+def _after_move(settings: Settings) -> Settings:
+    """The unit keeps the address of the installation when the server follows its machine to another."""
+    flags = settings.flags
+    if flags.is_on("follow-address") and (address := followed_address(str(settings.data_directory))):
+        old = [urlsplit(url).hostname for url in flags.items("initial-advertise-peer-urls")[:1]]
+        for name in filter(flags.value, ("advertise-client-urls", "initial-advertise-peer-urls")):
+            endpoints = (Endpoint.parse(name, url) for url in flags.items(name))
+            urls = ",".join(str(replace(one, host=address) if one.host in old else one) for one in endpoints)
+            flags = flags.without(name).plus([f"--{name}={urls}"])
+    return replace(settings, flags=flags)
+
+
+def config_file_of(unit: SystemdUnit) -> str:
+    """Return the absolute path of the configuration file that the unit's server reads, or ""."""
+    path = Flags(tuple(unit.flags)).value("config-file") or _variable_settings(unit.environment).get("config-file")
+    return os.path.join(unit.working_directory, path) if path else ""
+
+
+def lasting_flags(unit: SystemdUnit) -> Flags:
+    """Return the unit's flags without those of a first start or an earlier recovery."""
+    return Flags(tuple(unit.flags)).without(ONE_TIME_FLAGS)
+
+
+def server_config(unit: SystemdUnit, flags: Iterable[str]) -> ServerConfig:
+    """Return the validated configuration that the unit's server would load from ``flags``. Raises InvalidSetting.
+
+    This process changes to the unit's working directory, so that relative paths resolve as they do for the server.
+    """
+    from dqlite_py.config.settings_file import read_config_file  # it needs PyYAML
+
+    os.chdir(unit.working_directory)
+    given, path = {name_of(word): word.partition("=")[2] for word in flags}, config_file_of(unit)
+    return load(given, unit.environment, read_config_file(path) if path else {})
+
+
+def installed_identity(settings: Settings) -> Identity:
+    """Return the ids of the service's cluster and member. Raises StartRefused and OSError."""
+    return read_identity(settings.data_directory)
+
+
+def backup_destinations(settings: Settings) -> tuple[str, ...]:
+    """Return the directory or bucket of the backups, and then any mirror. ``settings`` must be effective ones."""
+    first = settings.flags.value("snapshot-dir") or f"{os.path.realpath(settings.data_directory)}-snapshots"
+    return (first, *settings.flags.values("snapshot-mirror"))
+
+
+def member_urls(settings: Settings) -> list[str]:
+    """Return the client URL of the local server, and then those that its records and settings name.
+
+    No server needs to run. A URL may be outdated, so compare a response with ``installed_identity``.
+    Where only a peer URL is known, the client port is assumed to be the same as on this machine.
+    """
+    flags, local = settings.configured, urlsplit(settings.local_url)
+    urls, peers = [settings.local_url], [entry.partition("=")[2] for entry in flags.items("initial-cluster")]
+    # Both records are hints, which their writers replace if they are damaged.
+    with suppress(OSError, TypeError, ValueError):
+        urls += map(str, json.loads((settings.layout.state / PROXY_CACHE_FILE).read_bytes()))
+    with suppress(OSError, TypeError, ValueError, StartRefused):
+        peers[:0] = other_peer_urls(settings)
+    assumed = (f"{local.scheme}://{urlsplit(url).netloc.rpartition(':')[0]}:{local.port}" for url in peers)
+    return list(dict.fromkeys([*urls, *flags.items("server"), *assumed]))
 
 
 def not_installed(layout: Layout) -> StartRefused:
@@ -64,12 +188,11 @@ def readable_flags(layout: Layout) -> Flags:
 
 
 def installed_command(layout: Layout) -> tuple[Program | None, Flags]:
-    """Return the program and the flags in the service's unit, unless it is missing or was edited beyond recognition."""
-    try:
-        words = parse_exec_start(read_text(layout.unit_file), read_variables(layout), layout.unit)
-    except (StartRefused, ValueError):  # the next installation replaces it
-        words = []
-    return Program(Path(words[0]).parent.parent) if words else None, Flags(tuple(words[2:]))
+    """Return the program and the flags in the unit file that the installer wrote, without drop-ins."""
+    words = parse_exec_start(read_text(layout.unit_file), read_variables(layout))
+    if words[1:2] != ["server"]:  # it is missing or was edited, and the next installation replaces it
+        return None, Flags()
+    return Program(Path(words[0]).parent.parent), Flags(tuple(words[2:]))
 
 
 def installed_address(layout: Layout, *, with_moves: bool = True) -> str:

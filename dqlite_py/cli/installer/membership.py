@@ -5,16 +5,32 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.layout import read_record
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S
-from dqlite_py.errors import DqliteError
+from dqlite_py.errors import DqliteError, StartRefused
 
 if TYPE_CHECKING:
     from dqlite_py.cluster.dismissal import Dismissal
+
+
+class Identity(NamedTuple):
+    """The ids in a data directory. Both are 0 before the member's first start."""
+
+    cluster_id: int
+    member_id: int
+
+
+def read_identity(directory: Path) -> Identity:
+    """Return the ids in a data directory, also while the server runs. Raises StartRefused and OSError."""
+    record = read_record(path := directory / "identity.json")
+    try:
+        return Identity(*(int(record.get(name, "0"), 16) for name in Identity._fields))
+    except (TypeError, ValueError):
+        raise StartRefused(reason=f"{path} is damaged; the server's log has the remedy") from None
 
 
 def accepts_connections(url: str) -> bool:
@@ -29,12 +45,12 @@ def accepts_connections(url: str) -> bool:
 
 def own_cluster_id(settings: Settings) -> int:
     """Return the id of the cluster to which the service's data belongs, or 0."""
-    return int(read_record(settings.data_directory / "identity.json").get("cluster_id", "0"), 16)
+    return read_identity(settings.data_directory).cluster_id
 
 
 def own_member_id(settings: Settings) -> int:
     """Return the id of the member whose data the service has, or 0."""
-    return int(read_record(settings.data_directory / "identity.json").get("member_id", "0"), 16)
+    return read_identity(settings.data_directory).member_id
 
 
 def recorded_dismissal(directory: Path) -> Dismissal | None:
@@ -42,8 +58,7 @@ def recorded_dismissal(directory: Path) -> Dismissal | None:
     from dqlite_py.cluster.dismissal import DISMISSAL_FILE, Dismissal  # it needs installed packages
 
     with suppress(DqliteError, KeyError, TypeError, ValueError):  # the server's log reports the damage
-        identity, record = read_record(directory / "identity.json"), read_record(directory / DISMISSAL_FILE)
-        return Dismissal.decode(record, int(identity["cluster_id"], 16), int(identity["member_id"], 16))
+        return Dismissal.decode(read_record(directory / DISMISSAL_FILE), *read_identity(directory))
     return None
 
 

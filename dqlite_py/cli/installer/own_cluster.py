@@ -8,13 +8,13 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from urllib.parse import urlsplit
 
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.installer.cluster_facts import is_clone
 from dqlite_py.cli.installer.credentials import stored_token
 from dqlite_py.cli.installer.departure import Member, Membership
-from dqlite_py.cli.installer.membership import other_peer_urls, own_cluster_id, own_member_id, recorded_dismissal
+from dqlite_py.cli.installer.installed import installed_identity, member_urls
+from dqlite_py.cli.installer.membership import recorded_dismissal
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import capture
@@ -36,8 +36,7 @@ class OwnCluster:
     def __init__(self, settings: Settings, tls: ClientTlsOptions) -> None:
         self._settings = settings
         self._tls = tls
-        self._cluster_id = own_cluster_id(settings)
-        self._own_id = own_member_id(settings)
+        self._cluster_id, self._own_id = installed_identity(settings)
         self._targets = _known_servers(settings, tls)
         self._voters: list[ServerTarget] = []
 
@@ -125,14 +124,7 @@ def _as_root(settings: Settings, tls: ClientTlsOptions, scratch: Path) -> Client
 
 
 def _known_servers(settings: Settings, tls: ClientTlsOptions) -> list[ServerTarget]:
-    """Return the local server, and then those that its settings and records name.
-
-    Where only a peer URL is known, the client port is assumed to be the same as on this machine.
-    """
-    flags, local = settings.configured, urlsplit(settings.local_url)
-    peers = [*other_peer_urls(settings), *(entry.partition("=")[2] for entry in flags.items("initial-cluster"))]
-    assumed = (f"{local.scheme}://{urlsplit(url).netloc.rpartition(':')[0]}:{local.port}" for url in peers)
-    return parse_endpoints(",".join(dict.fromkeys([settings.local_url, *flags.items("server"), *assumed])), tls)
+    return parse_endpoints(",".join(member_urls(settings)), tls)
 
 
 def _has_process(unit: str) -> bool:

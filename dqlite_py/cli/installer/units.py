@@ -10,14 +10,19 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from dqlite_py.cli.go_flags import commands_flags
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
+from dqlite_py.cli.installer.flags import Flags, name_of
+from dqlite_py.cli.installer.installed import PROXY_CACHE_FILE
 from dqlite_py.cli.installer.k3s import K3S_UNIT
 from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, Layout, Program
 from dqlite_py.cli.installer.paths import ServerPaths, resolved, server_paths
 from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.unit_syntax import find_commands, split_words, unquoted
 from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
 from dqlite_py.config.data_directory import ADDRESS_FILE
 
+_NEXT_LINE: Final = " \\\n    "
 _HOMES: Final = ("/home", "/root", "/run/user")
 _TEMPORARY: Final = ("/tmp", "/var/tmp")  # noqa: S108
 _SYSTEM: Final = ("/usr", "/boot", "/efi", "/etc")
@@ -77,7 +82,29 @@ def _directives(name: str, values: Iterable[object]) -> list[str]:
 
 def command_line(settings: Settings, program: Program) -> str:
     """Return the server's command line for a unit, with one flag per line."""
-    return " \\\n    ".join([f"{unit_word(program.command)} server", *map(unit_argument, settings.command_line)])
+    return _NEXT_LINE.join([f"{unit_word(program.command)} server", *map(unit_argument, settings.command_line)])
+
+
+def with_flags(unit_text: str, removed: str, new: Flags) -> str:
+    """Return the server's unit without the flags whose names match ``removed``, and with the flags ``new``.
+
+    A new flag takes the place of a remaining one with its name, or else comes first. All other flags
+    and directives stay as they are written, because the operator may have edited them.
+    """
+    command = find_commands(unit_text)[-1]
+    words = split_words(command[1])
+    start = words.index("server") + 1
+    replacements = {name_of(word): unit_argument(word) for word in new}
+    kept: list[tuple[str, str]] = []
+    rest = iter(words[start:])
+    for word in rest:
+        name, equals, _ = unquoted(word).lstrip("-").partition("=")
+        text = word if equals or commands_flags().get(name, True) else f"{word} {next(rest, '')}"
+        if not re.fullmatch(removed, name):
+            kept.append((name, replacements.get(name, text)))
+    first = [text for name, text in replacements.items() if name not in dict(kept)]
+    lines = [" ".join(words[:start]), *first, *(text for _, text in kept)]
+    return f"{unit_text[: command.start(1)]}{_NEXT_LINE.join(lines)}{unit_text[command.end(1) :]}"
 
 
 def resume_command(layout: Layout, program: Program) -> str:
@@ -138,7 +165,7 @@ WantedBy=multi-user.target
 def proxy_unit(settings: Settings, program: Program) -> str:
     """Return the unit of the proxy through which k3s reaches the members."""
     layout, paths = settings.layout, server_paths(settings)
-    arguments = (PROXY_PORT, settings.local_url, settings.data_directory, layout.state / "proxy.json")
+    arguments = (PROXY_PORT, settings.local_url, settings.data_directory, layout.state / PROXY_CACHE_FILE)
     own = ServerPaths(paths.state, paths.data, backups=(), outputs=(), inputs=())
     sandbox = "\n".join(_file_sandbox(own, program, layout.name))
     return f"""\

@@ -11,13 +11,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 
 from dqlite_py.backup import scratch
+from dqlite_py.cli.installer.installed import backup_destinations, lasting_flags, server_config, unit_settings
 from dqlite_py.cli.installer.k3s import unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, exclusive, require_root
+from dqlite_py.cli.installer.role import has_generated_command
 from dqlite_py.cli.installer.steps import say, warn
-from dqlite_py.cli.recovery import decisions, member_files, procedures, unit_settings
+from dqlite_py.cli.recovery import decisions, member_files, procedures
 from dqlite_py.cli.recovery.holds import Holds
 from dqlite_py.cli.recovery.machine import InstalledMachine
-from dqlite_py.cli.recovery.rejoin import RecoveredCluster
+from dqlite_py.cli.recovery.rejoin import RecoveredCluster, joining_config
 from dqlite_py.cli.recovery.reset import Reset
 from dqlite_py.cli.recovery.rollback import Rollback, RollbackRequest
 from dqlite_py.cli.recovery.server_command import ServerCommand
@@ -43,7 +45,7 @@ def restore_service(layout: Layout, flags: Sequence[str], request: RollbackReque
     """Turn the service into a new single-member cluster with a backup's data, once the other members have stopped."""
     with _locked_unit(layout) as (unit, lock):
         machine = _first_machine(layout, unit, flags, timeout_s)
-        with closing(Rollback(machine, ServerCommand(unit, lock), flags, request)) as rollback:
+        with closing(_rollback(machine, unit, lock, flags, request)) as rollback:
             procedures.recover(machine, rollback)
     _say_how_to_add_members(machine)
 
@@ -52,7 +54,7 @@ def check_restore(layout: Layout, flags: Sequence[str], request: RollbackRequest
     """Run the checks with which ``restore_service`` begins. No unit stops, and only temporary files are written."""
     with _locked_unit(layout) as (unit, lock):
         machine = _first_machine(layout, unit, flags, 0.0)
-        with closing(Rollback(machine, ServerCommand(unit, lock), flags, request)) as rollback:
+        with closing(_rollback(machine, unit, lock, flags, request)) as rollback:
             rollback.check(decisions.begin(machine.state(), rollback.operation, rollback.request))
     say("This dry run changed nothing, and did not check the other machines.")
     say(f"A real run stops this server, and waits until each other member runs: {machine.rejoin_command()}")
@@ -61,13 +63,13 @@ def check_restore(layout: Layout, flags: Sequence[str], request: RollbackRequest
 def rejoin_service(layout: Layout, server: str, timeout_s: float) -> None:
     """Make the service join the recovered cluster at the client URLs ``server``, by default at its own ``--server``."""
     with _locked_unit(layout) as (unit, _):
-        config = unit_settings.joining_config(layout, unit, server)
+        config = joining_config(layout, unit, server)
         if not config.join.token:
             raise StartRefused(
                 reason="cannot rejoin without the cluster's join token: set `token-file` in the service's settings"
             )
         machine = InstalledMachine(layout, config, ClusterToken.parse(config.join.token), timeout_s)
-        is_outdated = server and unit_settings.has_generated_command(layout, unit)
+        is_outdated = server and has_generated_command(layout, unit)
         old_cluster_id = member_files.cluster_id(machine.directory)
         procedures.rejoin(machine, RecoveredCluster(machine, unit if is_outdated else None))
     is_recovered = member_files.cluster_id(machine.directory) != old_cluster_id
@@ -97,7 +99,7 @@ def _locked_unit(layout: Layout) -> Iterator[tuple[SystemdUnit, int]]:
 
 
 def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], timeout_s: float) -> InstalledMachine:
-    config = unit_settings.load_config(unit, unit_settings.lasting_flags(unit))
+    config = server_config(unit, lasting_flags(unit))
     if config.join.witness:
         raise StartRefused(
             reason="a witness stores no databases. Run this command on a server, and then `service rejoin` here"
@@ -111,6 +113,13 @@ def _first_machine(layout: Layout, unit: SystemdUnit, flags: Sequence[str], time
         )
     scratch.remove_abandoned(directory)  # a killed command leaves its copy of the backup
     return InstalledMachine(layout, config, token, timeout_s, flags)
+
+
+def _rollback(
+    machine: InstalledMachine, unit: SystemdUnit, lock: int, flags: Sequence[str], request: RollbackRequest
+) -> Rollback:
+    destinations = backup_destinations(unit_settings(machine.layout, unit))
+    return Rollback(machine, ServerCommand(unit, lock), flags, request, destinations)
 
 
 def _say_members(machine: InstalledMachine, *, is_recovered: bool = True) -> None:

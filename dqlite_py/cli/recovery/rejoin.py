@@ -6,18 +6,44 @@ import shutil
 from typing import Final
 from urllib.parse import urlsplit
 
+from dqlite_py.cli.installer.installed import config_file_of, server_config
 from dqlite_py.cli.installer.k3s import K3s
+from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.old_data import set_aside
+from dqlite_py.cli.installer.role import has_generated_command, joining_flags, make_joiner
 from dqlite_py.cli.installer.steps import say
 from dqlite_py.cli.recovery import member_files
 from dqlite_py.cli.recovery.decisions import Observation, require_free_place
 from dqlite_py.cli.recovery.machine import InstalledMachine, local_url
 from dqlite_py.cli.recovery.observations import observe_server
-from dqlite_py.cli.recovery.unit_settings import make_joiner
 from dqlite_py.cli.service_unit import SystemdUnit
+from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import StartRefused
 
 _NEW_MEMBER_BYTES: Final = 2 << 20  # for the first log segment and the state files
+
+
+def joining_config(layout: Layout, unit: SystemdUnit, server: str) -> ServerConfig:
+    """Return the configuration with which the service will rejoin a cluster.
+
+    ``server`` holds that cluster's URLs, separated by commas. If it is empty, the service's
+    configured URLs are used. Raises StartRefused if no URL is known. Also raises it if the user
+    must edit the service's settings, because the installer did not generate them.
+    """
+    is_generated = has_generated_command(layout, unit)
+    if server and is_generated:
+        return server_config(unit, joining_flags(layout, unit, server))
+    config = server_config(unit, unit.flags)
+    wanted = {str(Endpoint.parse("server", url)) for url in server.split(",") if url}
+    if config.join.server and wanted <= {*config.join.server}:
+        return config
+    if is_generated:
+        raise StartRefused(reason="pass --server URL with the client URL of the server that was reset or restored")
+    raise StartRefused(
+        reason=f"in {config_file_of(unit) or 'the ExecStart= of ' + unit.name}, set `server` to "
+        f"{server or 'the URL of the recovered server'} and remove `cluster-init`; then repeat "
+        "this command"
+    )
 
 
 class RecoveredCluster:
@@ -51,7 +77,7 @@ class RecoveredCluster:
         """Change the unit first, because an empty directory with the old flags could create a cluster."""
         machine = self._machine
         if self._outdated_unit:
-            make_joiner(machine.layout, self._outdated_unit, machine.config)
+            make_joiner(machine.layout, self._outdated_unit, ",".join(machine.config.join.server))
         if aside := set_aside(machine.directory, "before-rejoin"):
             say(f"The previous data is kept in {aside}. Delete it when no longer needed.")
 

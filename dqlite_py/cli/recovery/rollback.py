@@ -24,7 +24,6 @@ from dqlite_py.cli.recovery import site_settings
 from dqlite_py.cli.recovery.decisions import Announcement, Operation, Progress
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.server_command import ServerCommand
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
 from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX
 from dqlite_py.server.reset_command import format_utc
@@ -50,12 +49,18 @@ class Rollback:
     operation = Operation.RESTORE
 
     def __init__(
-        self, machine: InstalledMachine, server: ServerCommand, flags: Sequence[str], arguments: RollbackRequest
+        self,
+        machine: InstalledMachine,
+        server: ServerCommand,
+        flags: Sequence[str],
+        arguments: RollbackRequest,
+        destinations: Sequence[str],
     ) -> None:
         self.request = f"{arguments.source} {arguments.target}"
         self._machine = machine
         self._server = server
         self._arguments = arguments
+        self._destinations = destinations
         self._flags = flags
         self._files = ExitStack()
         self._source = ""
@@ -71,7 +76,7 @@ class Rollback:
     def check(self, progress: Progress, /) -> None:
         """Read the whole backup, and check the free space and k3s's token."""
         _adopt_storage_variables(self._server.environment)
-        self._source, target = _locate(self._arguments.source, self._machine.config), self._arguments.target
+        self._source, target = _locate(self._arguments.source, self._destinations), self._arguments.target
         self._server.run(
             [*self._flags, f"--cluster-reset-restore-path={self._source}", "--check-config"], reads_any_file=True
         )
@@ -186,12 +191,8 @@ def _adopt_storage_variables(environment: Mapping[str, str]) -> None:
     os.environ.update({name: value for name, value in environment.items() if applies(name)})
 
 
-def _locate(source: str, config: ServerConfig) -> str:
+def _locate(source: str, places: Sequence[str]) -> str:
     """Return the location of a backup. A bare name is looked up in the service's destinations."""
-    places = [
-        config.snapshots.directory or f"{config.member.data_dir}-snapshots",
-        *filter(None, [config.snapshots.mirror]),
-    ]
     if not source or os.path.dirname(source):
         storage.require_usable_location(source or places[0])
         return source or places[0]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import click
 
-from dqlite_py.cli.recovery.unit_settings import lasting_flags
+from dqlite_py.cli.installer.installed import lasting_flags
 from dqlite_py.cli.service_unit import SystemdUnit
 from dqlite_py.errors import StartRefused
 
