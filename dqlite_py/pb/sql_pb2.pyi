@@ -1170,20 +1170,26 @@ class TransactRequest(_message.Message):
         POSITION_FIELD_NUMBER: _builtins.int
         NAME_FIELD_NUMBER: _builtins.int
         DATA_FIELD_NUMBER: _builtins.int
+        MORE_FIELD_NUMBER: _builtins.int
         position: _builtins.int
         name: _builtins.str
         data: _builtins.bytes
         """UTF-8 if the statement has an empty text in place of the parameter, and otherwise a blob."""
+        @_builtins.property
+        def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactRequest.ValuePart]:
+            """Further parts, which have no `more` of their own. Send them only if the leader `accepts_more_parts`."""
+
         def __init__(
             self,
             *,
             position: _builtins.int = ...,
             name: _builtins.str = ...,
             data: _builtins.bytes = ...,
+            more: _abc.Iterable[Global___TransactRequest.ValuePart] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "parameter", b"parameter", "position", b"position"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "name", b"name", "parameter", b"parameter", "position", b"position"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "more", b"more", "name", b"name", "parameter", b"parameter", "position", b"position"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType_parameter: _TypeAlias = _typing.Literal["position", "name"]  # noqa: Y015
         _WhichOneofArgType_parameter: _TypeAlias = _typing.Literal["parameter", b"parameter"]  # noqa: Y015
@@ -1314,6 +1320,7 @@ class TransactResponse(_message.Message):
     TEMPORARY_WRITTEN_FIELD_NUMBER: _builtins.int
     TEMPORARY_COPY_FIELD_NUMBER: _builtins.int
     MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
+    ACCEPTS_MORE_PARTS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: the version of the database. It can be odd, as in ExecuteResponse.
     If `begin` finds that its idempotency key has committed, it is a lower bound of that commit's version.
@@ -1336,6 +1343,8 @@ class TransactResponse(_message.Message):
     """The transaction may have changed the temporary database, which outdates the client's copy."""
     max_request_bytes: _builtins.int
     """After `begin`: a larger request would end the stream. 0 means no limit, or a server before 0.5.0."""
+    accepts_more_parts: _builtins.bool
+    """After `begin`: the leader knows `ValuePart.more`. A leader of 0.5.0 would ignore that field."""
     @_builtins.property
     def result(self) -> Global___Result: ...
     @_builtins.property
@@ -1373,10 +1382,11 @@ class TransactResponse(_message.Message):
         temporary_written: _builtins.bool = ...,
         temporary_copy: Global___TemporaryCopy | None = ...,
         max_request_bytes: _builtins.int = ...,
+        accepts_more_parts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "result", b"result", "temporary_copy", b"temporary_copy", "temporary_objects", b"temporary_objects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "max_request_bytes", b"max_request_bytes", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_copy", b"temporary_copy", "temporary_lost", b"temporary_lost", "temporary_objects", b"temporary_objects", "temporary_written", b"temporary_written", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_more_parts", b"accepts_more_parts", "error", b"error", "function_calls", b"function_calls", "max_request_bytes", b"max_request_bytes", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "supports_temporary", b"supports_temporary", "temporary_copy", b"temporary_copy", "temporary_lost", b"temporary_lost", "temporary_objects", b"temporary_objects", "temporary_written", b"temporary_written", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

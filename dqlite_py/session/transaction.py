@@ -7,7 +7,7 @@ program cannot distinguish the new transaction from the lost one, and continues 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from sqlite3 import SQLITE_INTERRUPT
 from typing import Any
@@ -167,6 +167,7 @@ class ClientTransaction:
         self._sequence = BEGIN_SEQUENCE_NUMBER  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
         self._max_request_bytes = 0  # of the connected server; 0 if it has announced no limit
+        self._combines_parts = False  # the leader accepts several parts of values in one request
         self._is_pending_unsent = False  # it may be too large for one message
         self._finished_requests = 0  # a statement's callbacks do not count
         self._history = ReplayHistory()
@@ -206,7 +207,7 @@ class ClientTransaction:
         begun.is_open, begun.are_reads_current = response.open, response.reads_hold
         begun._ignores_temporary = bool(begin.temporary_id) and not response.supports_temporary
         begun._sequence, begun._pending = requests[-1].sequence, first
-        begun._max_request_bytes = response.max_request_bytes
+        begun._max_request_bytes, begun._combines_parts = response.max_request_bytes, response.accepts_more_parts
         begun._is_pending_unsent = first is not None and len(requests) == 1
         return begun
 
@@ -285,7 +286,10 @@ class ClientTransaction:
         request, max_bytes = self._pending, self._max_request_bytes
         assert request is not None, "a response follows a request"
         size_bytes, refusal = request.ByteSize() + SEQUENCE_BYTES, None
-        for message in (split_request(request, max_bytes) or ()) if 0 < max_bytes < size_bytes else [request]:
+        messages: Iterable[Request] = [request]
+        if 0 < max_bytes < size_bytes:
+            messages = split_request(request, max_bytes, combines_parts=self._combines_parts) or ()
+        for message in messages:
             with suppress(CallFailed):  # the stream raises the error again when the response is read
                 await self._send(message)
             response = await self._receive()

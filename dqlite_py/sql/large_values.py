@@ -10,7 +10,9 @@ from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE, SQLITE_NOMEM, SQLITE_TOOBIG
 
 MAX_VALUES_BYTES: Final = 17 << 20  # of one statement: a value of 16 MiB, and the rest of its row
-_VALUE_OVERHEAD_BYTES: Final = 256
+_VALUE_OVERHEAD_BYTES: Final = 192  # of memory
+_MAX_PARAMETERS: Final = 1 << 16  # twice SQLite's limit; it bounds the event loop's work for one request
+_TOO_MANY: Final = "too many SQL variables"  # SQLite's text
 _TOO_LARGE: Final = (
     f"the statement's parameters are too large (the limit is {MAX_VALUES_BYTES >> 20} MiB). "
     "Write large values with blobopen(), or raise --max-request-bytes on the servers"
@@ -24,17 +26,28 @@ class LargeValues:
     def __init__(self, quota: FairQuota, tenant: Tenant) -> None:
         self._quota, self._tenant = quota, tenant
         self._values: dict[int | str, bytearray] = {}  # by the parameter's position or name
-        self._size_bytes = 0
+        self._data_bytes = self._charged_bytes = 0
 
-    def add(self, part: pb.TransactRequest.ValuePart) -> None:
-        """Append a part to its value. Raises StatementError if that exceeds a limit."""
+    def add(self, first: pb.TransactRequest.ValuePart) -> None:
+        """Append each part of a request to its value. Raises StatementError if that exceeds a limit."""
+        if len(first.more) >= _MAX_PARAMETERS:
+            raise whole_request_error(SQLITE_TOOBIG, _TOO_MANY)
+        for part in (first, *first.more):
+            self._append(part)
+
+    def _append(self, part: pb.TransactRequest.ValuePart) -> None:
         key, data = part.name if part.HasField("name") else part.position, part.data
-        size_bytes = len(data) if key in self._values else part.ByteSize() + _VALUE_OVERHEAD_BYTES
-        if self._size_bytes + size_bytes > MAX_VALUES_BYTES:
+        size_bytes = len(data)
+        if self._data_bytes + size_bytes > MAX_VALUES_BYTES:
             raise whole_request_error(SQLITE_TOOBIG, _TOO_LARGE)
+        if key not in self._values:
+            if len(self._values) == _MAX_PARAMETERS:
+                raise whole_request_error(SQLITE_TOOBIG, _TOO_MANY)
+            size_bytes += len(part.name.encode()) + _VALUE_OVERHEAD_BYTES
         if not self._quota.try_acquire(self._tenant, size_bytes):
             raise whole_request_error(SQLITE_NOMEM, _NO_MEMORY)
-        self._size_bytes += size_bytes
+        self._charged_bytes += size_bytes
+        self._data_bytes += len(data)
         self._values.setdefault(key, bytearray()).extend(data)
 
     def move_into(self, request: pb.TransactRequest) -> None:
@@ -53,6 +66,7 @@ class LargeValues:
 
     def close(self) -> None:
         """Discard the parts, and release their memory. The object stays usable."""
-        size_bytes, self._size_bytes, self._values = self._size_bytes, 0, {}
+        size_bytes, self._values = self._charged_bytes, {}
+        self._data_bytes = self._charged_bytes = 0
         if size_bytes:
             self._quota.release(self._tenant, size_bytes)

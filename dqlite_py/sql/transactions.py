@@ -337,7 +337,7 @@ class LeaderTransactions:
         )
         assert isinstance(writer.machine, SqlMachine)
         holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
-        response = pb.TransactResponse(version=version, open=True, reads_hold=holds)
+        response = pb.TransactResponse(version=version, open=True, reads_hold=holds, accepts_more_parts=True)
         temporaries.add_to_response(response)
         return response
 
@@ -395,7 +395,7 @@ class LeaderTransactions:
     async def _run_with_large_values(
         self, transaction: _OpenTransaction, request: pb.TransactRequest
     ) -> pb.TransactResponse:
-        """Store a part of a parameter, or run the statement that the stored parts belong to."""
+        """Store parts of parameters, or run the statement that the stored parts belong to."""
         large = transaction.large_values or LargeValues(self._admission.request_quota, transaction.tenant)
         transaction.large_values = None
         try:

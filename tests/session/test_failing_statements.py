@@ -84,6 +84,21 @@ def test_large_values_work_by_name_in_executemany_and_with_functions(connect):
     assert connection.execute("SELECT name FROM file WHERE data = ?", (text,)).fetchall() == [(2,)]
 
 
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+def test_the_requests_of_a_large_statement_depend_on_its_bytes_and_not_on_its_parameters(connect, monkeypatch, seed):
+    connection, random, send, sent = connect(), Random(seed), ClientTransaction._send, []
+    connection.execute(TABLE)
+    sizes = [random.randrange(2 * MIB), 0, *(random.randrange(5000) for _ in range(1500))]
+    random.shuffle(sizes)
+    values = [random.choice((random.randbytes(size), "€" * (size // 3))) for size in sizes] + [None, 1, 2.5]
+    named = {f"p{number}": value for number, value in enumerate(values)}
+    rows = ",".join(f"(:{name})" if seed % 2 else "(?)" for name in named)
+    monkeypatch.setattr(ClientTransaction, "_send", lambda self, request: sent.append(request) or send(self, request))
+    connection.execute(f"INSERT INTO file (name) VALUES {rows}", named if seed % 2 else values)
+    assert 1 < len(sent) <= 2 * sum(sizes) // MIB
+    assert list(map(hash, names(connection))) == list(map(hash, values))
+
+
 @pytest.mark.process
 @pytest.mark.parametrize("seed", range(2))
 def test_a_large_value_is_stored_once_if_the_leader_changes_between_its_parts(tmp_path, monkeypatch, seed):

@@ -29,3 +29,10 @@ def test_a_large_value_is_written_under_a_leader_of_either_version() -> None:
         with closing(dqlite_py.connect(f"dqlite://{old.address.client}/app", autocommit=True)) as connection:
             connection.executemany(INSERT, [(bytes(1 << 20),)] * 2)
             assert connection.execute("SELECT count(*), max(length(a)) FROM t").fetchone() == (4, 3 << 20)
+        for leader, proxy in (new, old), (old, new):
+            cluster.move_leader_to(leader)
+            with closing(dqlite_py.connect(f"dqlite://{proxy.address.client}/app")) as connection:
+                values = [bytes([number]) * 30_000 for number in range(100)]
+                connection.execute(INSERT + ", (?)" * 99, values)
+                stored = connection.execute("SELECT a FROM t WHERE rowid > 4")
+                assert [values.index(value) for (value,) in stored] == list(range(100))
