@@ -29,6 +29,7 @@ from dqlite_py.session.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.statements import ParameterValues
+from dqlite_py.session.states import State
 from dqlite_py.session.transport import run_blocking
 from dqlite_py.session.values import make_row_converter, strip_column_type
 
@@ -433,10 +434,12 @@ class Connection(ConnectionProperties):
     def serialize(self, *, name: str = "main") -> bytes:
         """Return the committed database as the content of a file, for ``sqlite3.Connection.deserialize``.
 
-        Raises OperationalError inside a transaction, whose changes the result would lack.
+        Raises OperationalError inside a transaction, whose changes the result would lack. A Django block
+        may call it until it takes the write lock, and gets the latest committed state.
         """
         self._require_open()
-        if name != "main" or self.in_transaction:
+        is_reading_block = self.session.policy.advances_snapshots and self.session.state is State.READING
+        if name != "main" or (self.in_transaction and not is_reading_block):
             raise exceptions.OperationalError(f"cannot serialize {name!r}: only 'main' can be, outside a transaction")
         with self._temporary_copy() as path:
             with closing(sqlite3.connect(path)) as copy:

@@ -84,7 +84,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         connection.emulation.commits_on_release = False  # a savepoint belongs to its atomic block
         connection.emulation.ddl_begins_transaction = True  # without autocommit, in every transaction mode
         connection.session.policy = connection.session.policy._replace(
-            inner_savepoint_requests_write_lock=True, inner_begin_takes_write_lock=True
+            inner_savepoint_requests_write_lock=True, inner_begin_takes_write_lock=True, advances_snapshots=True
         )
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)

@@ -616,6 +616,8 @@ class QueryRequest(_message.Message):
     CONNECTION_FIELD_NUMBER: _builtins.int
     PACKS_ROWS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    RESUMED_VERSION_FIELD_NUMBER: _builtins.int
     CALLBACKS_FIELD_NUMBER: _builtins.int
     FUNCTION_RESULT_FIELD_NUMBER: _builtins.int
     database: _builtins.str
@@ -626,6 +628,11 @@ class QueryRequest(_message.Message):
     """0 means no limit."""
     packs_rows: _builtins.bool
     """Allows `packed_rows` in the response, which cost both sides a tenth of the time."""
+    resumed_version: _builtins.int
+    """Only in the first request of Snapshot: the version of a lost snapshot, at which the transaction
+    continues. The call fails with ABORTED once a query needs a page that has changed since. The client
+    must check that the response has this `version`, and the `schema_header` of the lost snapshot.
+    """
     @_builtins.property
     def statement(self) -> Global___Statement: ...
     @_builtins.property
@@ -633,6 +640,13 @@ class QueryRequest(_message.Message):
     @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]:
         """Only for Read: further statements to run on the same state of the database."""
+
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Read]:
+        """Only for Snapshot, after its first request: all that the transaction has read. If none of these tables
+        has been written since, the transaction moves to the newest version before this query. Otherwise the
+        response may have `has_newer_version`. Servers before 0.6.0 ignore this field and the next.
+        """
 
     @_builtins.property
     def callbacks(self) -> Global___Callbacks:
@@ -656,12 +670,14 @@ class QueryRequest(_message.Message):
         connection: Global___Connection | None = ...,
         packs_rows: _builtins.bool = ...,
         more: _abc.Iterable[Global___Statement] | None = ...,
+        reads: _abc.Iterable[Global___Read] | None = ...,
+        resumed_version: _builtins.int = ...,
         callbacks: Global___Callbacks | None = ...,
         function_result: Global___FunctionResult | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "function_result", b"function_result", "statement", b"statement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "consistency", b"consistency", "database", b"database", "function_result", b"function_result", "max_rows", b"max_rows", "max_staleness_ms", b"max_staleness_ms", "more", b"more", "packs_rows", b"packs_rows", "statement", b"statement", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callbacks", b"callbacks", "connection", b"connection", "consistency", b"consistency", "database", b"database", "function_result", b"function_result", "max_rows", b"max_rows", "max_staleness_ms", b"max_staleness_ms", "more", b"more", "packs_rows", b"packs_rows", "reads", b"reads", "resumed_version", b"resumed_version", "statement", b"statement", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -682,6 +698,8 @@ class QueryResponse(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
+    HAS_NEWER_VERSION_FIELD_NUMBER: _builtins.int
+    SCHEMA_HEADER_FIELD_NUMBER: _builtins.int
     FUNCTION_CALLS_FIELD_NUMBER: _builtins.int
     NEEDS_NO_CALLBACKS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
@@ -698,6 +716,10 @@ class QueryResponse(_message.Message):
     """Identifies the read transaction in InterruptRequest. Servers before 0.5.0 do not set it."""
     max_request_bytes: _builtins.int
     """As in TransactResponse."""
+    has_newer_version: _builtins.bool
+    """In the first response to a query with `reads`: the member has a newer version, but has not moved to it."""
+    schema_header: _builtins.bytes
+    """In the first response to a query of Snapshot: opaque bytes that change with the schema and its pragmas."""
     needs_no_callbacks: _builtins.bool
     """In the first response of Read or Query with `callbacks`: they cannot affect this statement. Without
     this flag, the client must discard the response and use Snapshot, or Query if it has `unfinished`.
@@ -738,12 +760,14 @@ class QueryResponse(_message.Message):
         done: _builtins.bool = ...,
         snapshot_id: _builtins.bytes = ...,
         max_request_bytes: _builtins.int = ...,
+        has_newer_version: _builtins.bool = ...,
+        schema_header: _builtins.bytes = ...,
         function_calls: Global___FunctionCalls | None = ...,
         needs_no_callbacks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "function_calls", b"function_calls", "tables", b"tables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "max_request_bytes", b"max_request_bytes", "more", b"more", "needs_no_callbacks", b"needs_no_callbacks", "packed_rows", b"packed_rows", "rows", b"rows", "snapshot_id", b"snapshot_id", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "function_calls", b"function_calls", "has_newer_version", b"has_newer_version", "max_request_bytes", b"max_request_bytes", "more", b"more", "needs_no_callbacks", b"needs_no_callbacks", "packed_rows", b"packed_rows", "rows", b"rows", "schema_header", b"schema_header", "snapshot_id", b"snapshot_id", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -335,6 +335,16 @@ class UserDatabases:
         scheduler = self._pipeline(name).writer_scheduler
         return await scheduler.begin_transaction(limit_s, busy_timeout_s, is_pipelined=is_pipelined)
 
+    def leading_state_machine(self, name: str, index: int) -> StateMachine:
+        """Return a database's state machine, if it has executed all writes from its opening up to ``index``.
+
+        Raises NotLeader otherwise, or DatabaseNotFound.
+        """
+        hosted = self._find(name)
+        if not self._pipeline(name).has_opened or hosted.last_write_index < index:
+            raise NotLeader
+        return hosted.machine
+
     def _pipeline(self, name: str) -> WritePipeline:
         leadership = self._leadership
         pipeline = leadership.pipeline_of(self._find(name)) if leadership.term else None

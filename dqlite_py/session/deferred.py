@@ -5,7 +5,7 @@ and its first write upgrades it to a transaction on the leader.
 
 The reads and their results are recorded. The transaction can move to a newer state of the database
 if the reads return the same results there, because the program cannot tell the difference. That
-rule serves both the upgrade and the replacement of a lost snapshot.
+rule serves the upgrade, the replacement of a lost snapshot, and transactions that advance before a query.
 """
 
 from __future__ import annotations
@@ -37,6 +37,9 @@ from dqlite_py.sqltext import quote_identifier
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
 _INTERRUPT_TIMEOUT_S: Final = 5.0
 _MAX_SNAPSHOTS_PER_READ: Final = 5
+_SNAPSHOT_LOST_STATUS: Final = "ABORTED"
+_NO_OPERATION: Final = Request(execute=sql_pb2.Statement(sql="SELECT 1"))
+_LOCAL: Final = Consistency.parse("local")
 
 
 class SnapshotUnsupported(Exception):
@@ -148,11 +151,13 @@ class DeferredTransaction:
     - ``is_lost``: it has ended unexpectedly, and awaits its rollback.
     - ``is_replayable``: all of its reads and their results are recorded.
     - ``serves_reads``: if false, it takes no snapshot, and its first read must take the write lock.
+    - ``advances``: each query reads the newest state in which the earlier reads still hold. It is cleared
+      once they do not.
     """
 
     def __init__(self, servers: FailoverClient, database: str, max_buffered_bytes: int | None = None) -> None:
         self.reads = ReadSet()
-        self.is_lost = False
+        self.is_lost = self.advances = False
         self.is_replayable = self.serves_reads = True
         self.max_buffered_bytes = max_buffered_bytes or MAX_BUFFERED_RESULT_BYTES
         self._servers, self._database = servers, database
@@ -162,6 +167,7 @@ class DeferredTransaction:
         self._is_outdated = False  # an upgrade has found that its reads are no longer current
         self._level: Consistency | None = None  # of the first read; None before it
         self._history = ReplayHistory()
+        self._version, self._schema_header = 0, b""  # of a state in which all reads hold
 
     @property
     def has_read(self) -> bool:
@@ -187,6 +193,8 @@ class DeferredTransaction:
         finished_steps = len(self._history.steps)
         try:
             reply = await self._query(request, level)
+            if reply.first.has_newer_version and reply.is_complete and reply.response.error.code != SQLITE_INTERRUPT:
+                reply = await self._advance(request, reply)
             while calls is not None and reply.response.HasField("function_calls"):
                 self._record(request, reply)
                 request = Request(function_result=calls.evaluate(reply.response.function_calls), connection=state)
@@ -196,6 +204,7 @@ class DeferredTransaction:
                     raise exceptions.interrupted_error()
                 reply = await self._query(request, level)
             self._level, response = level, reply.response
+            self._version, self._schema_header = reply.first.version, reply.first.schema_header
             self._streaming = None if reply.is_complete else reply
             if response.error.code != SQLITE_INTERRUPT:  # the program has learned nothing from that
                 self.reads.add(reply.first)
@@ -208,8 +217,9 @@ class DeferredTransaction:
         return ResultSet(response.result.columns, decode_rows(response.result), stream=self._streaming)
 
     def _record(self, request: Request, reply: _QueryReply) -> None:
-        if self.is_replayable and not (reply.is_complete and self._history.record(request, reply.response)):
-            self.is_replayable = False
+        was_replayable, self.is_replayable = self.is_replayable, False  # a signal handler may raise in between
+        self.is_replayable = was_replayable and reply.is_complete and self._history.record(request, reply.response)
+        if not self.is_replayable:
             self._history.steps.clear()
 
     async def _query(self, request: Request, level: Consistency) -> _QueryReply:
@@ -223,7 +233,10 @@ class DeferredTransaction:
                     if self._servers.interruptions != interruptions:
                         raise exceptions.interrupted_error()
                 if self._stream is not None:
-                    return await self._exchange(self._stream, request, level)
+                    reply = await self._exchange(self._stream, request, level, may_advance=self.advances)
+                    if self.advances and reply.first.version > self._version:
+                        self.reads.advance_to(reply.first.version)
+                    return reply
                 return await self._query_new_snapshot(request, level)
             except CallFailed as failure:
                 self.close()
@@ -234,26 +247,74 @@ class DeferredTransaction:
                 reason = describe_failure(failure)
         raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
 
+    async def _advance(self, request: Request, old: _QueryReply) -> _QueryReply:
+        """Return the query's reply on the newest state if the earlier reads agree with that, and otherwise ``old``.
+
+        The earlier reads are repeated only if the query's result differs there.
+        """
+        self.advances = False
+        if not self.is_replayable:
+            return old
+        with suppress(CallFailed, SnapshotUnsupported, exceptions.OperationalError):  # the old snapshot is still valid
+            stream, first = await self._open(self._to_query(request, _LOCAL))  # the member has just caught up
+            try:
+                reply = _QueryReply(stream, first)
+                await reply.buffer_result(request, self.max_buffered_bytes)
+                is_waiting = reply.response.HasField("function_calls")
+                if first.version <= old.first.version or (not is_waiting and reply.agrees_with(old.response)):
+                    self.advances = True
+                elif reply.is_complete and (reads := await self._repeat_reads(stream, _LOCAL)) is not None:
+                    if is_waiting:  # the repeated reads have ended the query
+                        reply = await self._exchange(stream, request, _LOCAL)
+                    self.close()
+                    self.reads, self.advances = reads, True
+                    return self._continue_on(stream, reply)
+            finally:
+                if stream is not self._stream:
+                    stream.cancel()
+        return old
+
     async def _query_new_snapshot(self, request: Request, level: Consistency) -> _QueryReply:
-        """Run a query on a new snapshot, which must agree with the earlier reads."""
+        """Run a query on a new snapshot if that agrees with the earlier reads, and otherwise resume the lost one."""
         continues_query = request.HasField("function_result")  # only a replay can bring it to that point
-        if continues_query and not self.is_replayable:
-            raise self._mark_lost()
-        opening = self._history.steps[0][0] if self._history.steps else request
+        opening = _NO_OPERATION if self.reads or continues_query else request
         stream, first = await self._open(self._to_query(opening, level))
         try:
             reply = _QueryReply(stream, first)
             await reply.buffer_result(opening, self.max_buffered_bytes)
+            if opening is request:
+                return self._continue_on(stream, reply)
             is_unchanged = not continues_query and self.reads.all_reads_saw_version(first.version)
-            if not (is_unchanged or await self._reads_agree(stream, reply, level)):
+            if (reads := self.reads if is_unchanged else await self._repeat_reads(stream, level)) is not None:
+                self.reads = reads
+                return self._continue_on(stream, await self._exchange(stream, request, level))
+        finally:
+            if stream is not self._stream:
+                stream.cancel()
+        if continues_query or not self._schema_header:
+            raise self._mark_lost()
+        return await self._resume(request, level)
+
+    async def _resume(self, request: Request, level: Consistency) -> _QueryReply:
+        """Run a query at the version of the lost snapshot. Raises TransactionLost if it needs a changed page."""
+        query = self._to_query(_NO_OPERATION, level)
+        query.resumed_version, self.advances = self._version, False
+        stream, first = await self._open(query)
+        try:
+            if (first.version, first.schema_header) != (self._version, self._schema_header):
                 raise self._mark_lost()
-            self.reads.advance_to(first.version)
-            if opening is not request:
-                await reply.drain()
-                reply = await self._exchange(stream, request, level)
-        except BaseException:
-            stream.cancel()
+            await _QueryReply(stream, first).buffer_result(_NO_OPERATION, self.max_buffered_bytes)
+            return self._continue_on(stream, await self._exchange(stream, request, level))
+        except CallFailed as failure:
+            if failure.code == _SNAPSHOT_LOST_STATUS:
+                raise self._mark_lost() from None
             raise
+        finally:
+            if stream is not self._stream:
+                stream.cancel()
+
+    def _continue_on(self, stream: CallStream, reply: _QueryReply) -> _QueryReply:
+        """Use ``stream`` for all further queries, and return its latest ``reply``."""
         self._stream = stream
         self._snapshot_id, self._max_request_bytes = reply.last.snapshot_id, reply.last.max_request_bytes
         return reply
@@ -261,25 +322,32 @@ class DeferredTransaction:
     def _mark_lost(self) -> exceptions.TransactionLost:
         self.is_lost = True
         return exceptions.transaction_lost_error(
-            "its snapshot was lost in a failover or after too many writes, and the data has changed since"
+            "its snapshot was lost in a failover, an interruption, a fork or after too many writes, "
+            "and the data has changed since"
         )
 
-    async def _reads_agree(self, stream: CallStream, first: _QueryReply, level: Consistency) -> bool:
-        """Return whether the recorded reads return the same on a new snapshot. The first has already run."""
-        if not (self.is_replayable and first.agrees_with(self._history.steps[0][1])):
-            return False
-        for request, recorded in self._history.steps[1:]:
-            if not (await self._exchange(stream, request, level)).agrees_with(recorded):
-                return False
-        return True
+    async def _repeat_reads(self, stream: CallStream, level: Consistency) -> ReadSet | None:
+        """Run the recorded reads on another snapshot. Return their tables there, or None if a result differs."""
+        if not self.is_replayable:
+            return None
+        reads = ReadSet()
+        for request, recorded in self._history.steps:
+            reply = await self._exchange(stream, request, level)
+            if not reply.agrees_with(recorded):
+                return None
+            if not recorded.HasField("function_calls"):
+                reads.add(reply.first)
+        return reads
 
     async def _open(self, query: sql_pb2.QueryRequest) -> tuple[CallStream, sql_pb2.QueryResponse]:
         async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
             stream = await transport.open_bidi_stream(SNAPSHOT_RPC, [query], metadata)
             try:
                 return stream, await _receive(stream)
-            except BaseException:
+            except BaseException as error:
                 stream.cancel()
+                if query.resumed_version and isinstance(error, CallFailed) and error.code == _SNAPSHOT_LOST_STATUS:
+                    raise self._mark_lost() from None
                 raise
 
         try:
@@ -287,8 +355,12 @@ class DeferredTransaction:
         except exceptions.NotSupportedError:  # an older server
             raise SnapshotUnsupported from None
 
-    async def _exchange(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
+    async def _exchange(
+        self, stream: CallStream, request: Request, level: Consistency, *, may_advance: bool = False
+    ) -> _QueryReply:
         query = self._to_query(request, level)
+        if may_advance:
+            query.reads.extend(self.reads.to_messages())
         if 0 < self._max_request_bytes < query.ByteSize():  # the server would end the stream
             raise oversized_request_error(query.ByteSize(), self._max_request_bytes)
         await stream.send(query)

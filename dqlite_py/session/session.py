@@ -14,7 +14,7 @@ from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_ERROR, SQLITE_FULL, SQLITE_TOOB
 from typing import Any, Final, NamedTuple, TypeVar
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import admin, exceptions, forks
+from dqlite_py.session import admin, exceptions
 from dqlite_py.session.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.functions import ConnectionFunctions
@@ -57,7 +57,10 @@ class Policy(NamedTuple):
     savepoint_takes_write_lock: bool = True
     # If true, a SAVEPOINT after a plain BEGIN takes the write lock if it can, so that later writes cannot conflict.
     inner_savepoint_requests_write_lock: bool = False
-    inner_begin_takes_write_lock: bool = False  # a BEGIN IMMEDIATE after a plain BEGIN, instead of failing
+    # If true, a BEGIN after a plain BEGIN succeeds. It takes the write lock if it is IMMEDIATE or follows a read.
+    inner_begin_takes_write_lock: bool = False
+    # If true, each query after a plain BEGIN reads the newest state in which the earlier reads still hold.
+    advances_snapshots: bool = False
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
@@ -74,7 +77,7 @@ class Session:
     """One connection: its database, its pragmas and counters, and its transaction. Runs one call at a time.
 
     Its methods raise the errors of ``exceptions``. Any other exception counts as an interruption, and
-    aborts the transaction.
+    aborts the transaction, unless it interrupts a query on a snapshot.
     """
 
     def __init__(
@@ -223,11 +226,6 @@ class Session:
             self._move(Event.BEGIN, DeferredTransaction(self.servers, self.settings.database))
         self.abort()
 
-    def leave_behind(self) -> None:
-        """In a forked child, lose a snapshot, which stays with the parent. A write finds that out by itself."""
-        if self.state is _READING:
-            self._move(Event.LOSE, self._transaction)
-
     # --- statements -------------------------------------------------------------------------------
     async def connect(self) -> None:
         """Check that the database responds. Create it if it is missing and the settings say so."""
@@ -288,7 +286,7 @@ class Session:
                 self.session_state.require_writable(analysis.verb)
         elif self.state is _READING or (self.state is _IDLE and begin is None):
             level = self.consistency if consistency is None else Consistency.parse(consistency)
-            if (rows := await self.guarded(self._query(analysis, chunks[0], level))) is not None:
+            if (rows := await self._query(analysis, chunks[0], level)) is not None:
                 return rows
             begin = AutoBegin.ALWAYS if self.queries.tracks_reads else None  # the leader reports no read set
         if self.state is _IDLE and begin is None:
@@ -312,12 +310,20 @@ class Session:
         """Run a query without the write lock. Return None if only a transaction on the leader can run it."""
         if self.temporary_tables.hold_id and self._uses_temporary(analysis):
             return None
-        if not isinstance(self._transaction, DeferredTransaction):
+        if not isinstance(snapshot := self._transaction, DeferredTransaction):
             return await self.queries.run(analysis, statement, level)
         calls = None if self.functions.callbacks is None else self.functions.new_evaluator()
-        with suppress(SnapshotUnsupported):
-            return await self._transaction.read(statement, self.session_state.state, level, calls)
-        return None
+        try:
+            return await snapshot.read(statement, self.session_state.state, level, calls)
+        except SnapshotUnsupported:
+            return None
+        except exceptions.Error:
+            self._follow_transaction()
+            raise
+        except BaseException:
+            snapshot.close()  # the stream may be inside a message, so the next query needs a new one
+            self._follow_transaction()
+            raise
 
     async def query_first_row(self, sql: str) -> tuple[Any, ...] | None:
         """Run an internal query and return its first row, or None if the server refuses it."""
@@ -553,8 +559,9 @@ class Session:
             await (self.commit() if control.verb == "COMMIT" else self.rollback())
             return
         self.require_usable()
-        if control.takes_write_lock and self.state is _READING and self.policy.inner_begin_takes_write_lock:
-            await self._run_chunk(_NO_OPERATION, False, None)
+        if control.verb == "BEGIN" and self.state is _READING and self.policy.inner_begin_takes_write_lock:
+            if control.takes_write_lock or self.has_read_snapshot:
+                await self._run_chunk(_NO_OPERATION, False, None)
         elif control.verb == "BEGIN":
             await self.begin(takes_write_lock=control.takes_write_lock or begin is not None)
         elif self.state is _IDLE:
@@ -582,9 +589,8 @@ class Session:
             await self.guarded(self._lock(None))
             return
         self._savepoints, self._began_with_savepoint = [], False
-        forks.register_fork_listener(self)
         snapshot = DeferredTransaction(self.servers, self.settings.database, self.policy.max_buffered_bytes)
-        snapshot.serves_reads = uses_snapshot
+        snapshot.serves_reads, snapshot.advances = uses_snapshot, self.policy.advances_snapshots
         self._move(Event.BEGIN, snapshot)
 
     async def _beginning(self, operation: Awaitable[None]) -> None:

@@ -104,13 +104,8 @@ class ReadSet:
         return bool(self._versions)
 
     def advance_to(self, version: int) -> None:
-        """Record that all reads so far return the same results at ``version``.
-
-        The schema may have changed, and with it the tables behind a view, so the reads then count
-        as reads of all tables.
-        """
-        if not self.all_reads_saw_version(version):
-            self._versions = {"": version}
+        """Record that none of the tables has been written up to ``version``."""
+        self._versions = dict.fromkeys(self._versions, version)
 
     def to_messages(self) -> list[sql_pb2.Read]:
         """Encode the tables and versions as protobuf messages, so that the leader can check them

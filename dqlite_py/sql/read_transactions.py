@@ -6,27 +6,34 @@ checkpoints (see ``sqlite/read_snapshots``). This module does not depend on the 
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
+from typing import Final
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
-from dqlite_py.errors import NotCapable, SnapshotLost
+from dqlite_py.errors import NotCapable, OutcomeUnknown, RequestRefused, SnapshotLost
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.user_databases import StreamingQuery, UserDatabases
 from dqlite_py.sql import values
 from dqlite_py.sql.access import require_read_permission
-from dqlite_py.sql.admission import SqlAdmission
+from dqlite_py.sql.admission import SqlAdmission, tenant_of
 from dqlite_py.sql.callbacks import CallingStatement
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sql.later_writes import LEADER_TIMEOUT_S, LaterWrites
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.result_stream import ResultStream
-from dqlite_py.sql.versions import version_at
+from dqlite_py.sql.versions import index_of, version_at
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.sqlite.readers import current_cancellation
 from dqlite_py.sqlite.statement_errors import StatementError
+
+# These pragmas read fields of the first page that a resumed snapshot has only in their newest state.
+_SIZE_PRAGMAS: Final = re.compile(r"pragma.{0,80}(?:page|freelist)_count", re.IGNORECASE | re.DOTALL)
 
 
 class ReadTransaction:
@@ -43,7 +50,11 @@ class ReadTransaction:
         new_stream: Callable[[pb.QueryRequest, Caller | None], ResultStream],
         wait_for_consistency: Callable[[pb.QueryRequest], Awaitable[None]],
         limits: SqlTimeLimits,
+        later_writes: LaterWrites,
     ) -> None:
+        self._later_writes = later_writes
+        self._is_resumed = False  # its snapshot is newer than its version, and excludes the pages that differ
+        self._reaches_leader = True  # after one failure, no further query waits for the leader
         self.id = b""  # by which its client interrupts it
         self._latest_deadline: CpuDeadline | None = None
         self._limits = limits
@@ -60,7 +71,8 @@ class ReadTransaction:
     async def query(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
         """Run a query on the snapshot, and return a stream that the caller must close.
 
-        The first query selects the database and the consistency level. Each query is authorized.
+        The first query selects the database and the consistency level. Each query is authorized. A later
+        query with ``reads`` first moves to the newest version, if those tables are unchanged there.
 
         Raises NotCapable if only a transaction on the leader can run the query, TooManyRequests if
         the tenant has too many snapshots, SnapshotLost, or the errors of ``SqlService.query``. The
@@ -84,27 +96,32 @@ class ReadTransaction:
         if not stream.needs_callbacks:
             return stream
         stream.close()
+        has_newer_version = stream.has_newer_version
         plain = pb.QueryRequest()
         plain.CopyFrom(request)
         plain.ClearField("callbacks")  # they are installed now, so the stream must not refuse the query
         calling, stream = CallingStatement[None](request.callbacks, self._limits), self._new_stream(plain, caller)
         self._calling = calling, stream
         calling.start(self._start(request, caller, stream, calling))
-        return await self._calls_or_rows(request, caller)
+        return await self._calls_or_rows(request, caller, has_newer_version=has_newer_version)
 
-    async def _calls_or_rows(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
+    async def _calls_or_rows(
+        self, request: pb.QueryRequest, caller: Caller | None, *, has_newer_version: bool = False
+    ) -> ResultStream:
         """Wait until the query with callbacks needs its client or has ended, and return what to send."""
         assert self._calling is not None
         calling, rows = self._calling
         if (calls := await calling.next_calls()) is not None:
             stream = self._new_stream(request, caller)
-            stream.set_leader_response(pb.QueryResponse(function_calls=calls, version=self._version))
+            stream.set_leader_response(
+                pb.QueryResponse(function_calls=calls, version=self._version, has_newer_version=has_newer_version)
+            )
             return stream
         try:
             calling.outcome()
         except StatementError as error:
             rows.set_leader_response(pb.QueryResponse(error=values.encode_error(error), version=self._version))
-        self._calling = None
+        self._calling, rows.has_newer_version = None, has_newer_version
         return rows
 
     def _stop_calling(self) -> None:
@@ -123,8 +140,11 @@ class ReadTransaction:
     ) -> None:
         self._latest_deadline = stream.cpu_deadline
         snapshot = self._snapshot or await self._take_snapshot(request, caller)
-        if request.database != self._database:
+        if request.database != self._database or (self._is_resumed and _SIZE_PRAGMAS.search(request.statement.sql)):
             raise SnapshotLost
+        if request.reads and calling is None and await self._has_newer_version(request):
+            newer = await self._advance(request, caller, snapshot)
+            snapshot, stream.has_newer_version = newer or snapshot, newer is None
         require_read_permission(await self._auth_cache.committed_state(), caller, self._database)
 
         def run(session: SqlConnection, flow: StreamingQuery) -> None:
@@ -136,6 +156,35 @@ class ReadTransaction:
         stream.version = self._version
         await stream.start(self._databases.stream(self._database, run, has_own_snapshot=True))
         stream.version = self._version  # ``start`` has set the database's current version
+        stream.schema_header = snapshot.schema_header
+
+    async def _has_newer_version(self, request: pb.QueryRequest) -> bool:
+        """Return whether the database has changed. The snapshot stays valid, so False is always a safe result."""
+        if self._reaches_leader and self._later_writes.may_be_unapplied:
+            try:
+                async with asyncio.timeout(LEADER_TIMEOUT_S):
+                    await self._wait_for_consistency(request)
+            except (TimeoutError, OutcomeUnknown, RequestRefused):
+                self._reaches_leader = False
+        return self._reaches_leader and self._databases.last_write_index(self._database) > index_of(self._version)
+
+    async def _advance(self, request: pb.QueryRequest, caller: Caller | None, old: ReadSnapshot) -> ReadSnapshot | None:
+        """Replace the snapshot with the newest state and return that, if the request's ``reads`` are current there."""
+        unused, index = await self._open_snapshot(self._database, caller)
+        try:
+            if not await self._later_writes.are_reads_current(self._database, request.reads, index):
+                return None
+            if old.is_closed:  # the transaction may have been closed, and would not close the new snapshot
+                raise SnapshotLost
+            self._snapshot, unused = unused, old
+            self._version, self._is_resumed = version_at(index), False
+            return self._snapshot
+        finally:
+            unused.close()
+
+    def _open_snapshot(self, name: str, caller: Caller | None) -> Awaitable[tuple[ReadSnapshot, int]]:
+        tenant = tenant_of(caller, name)
+        return self._databases.open_read_snapshot(name, tenant, self._admission.snapshot_memory_counter(tenant))
 
     async def _take_snapshot(self, request: pb.QueryRequest, caller: Caller | None) -> ReadSnapshot:
         if request.database == KEYSPACE_DATABASE:
@@ -143,10 +192,12 @@ class ReadTransaction:
         await self._wait_for_consistency(request)
         require_read_permission(await self._auth_cache.committed_state(), caller, request.database)
         with ExitStack() as resources:
-            tenant = resources.enter_context(self._admission.admit_snapshot(caller, request.database))
-            memory = self._admission.snapshot_memory_counter(tenant)
-            snapshot, index = await self._databases.open_read_snapshot(request.database, tenant, memory)
+            resources.enter_context(self._admission.admit_snapshot(caller, request.database))
+            snapshot, index = await self._open_snapshot(request.database, caller)
             resources.callback(snapshot.close)
+            if request.resumed_version and (old_index := index_of(request.resumed_version)) != index:
+                snapshot.exclude_pages(await self._later_writes.changed_pages(old_index, index))
+                index, self._is_resumed = old_index, True
             self._resources = resources.pop_all()
         self._snapshot, self._database, self._version = snapshot, request.database, version_at(index)
         return snapshot
@@ -160,6 +211,8 @@ class ReadTransaction:
         """Release the snapshot. Further calls do nothing."""
         self._stop_calling()
         self._resources.close()
+        if self._snapshot is not None and not self._snapshot.is_closed:  # it has replaced the first one
+            self._snapshot.close()
 
 
 def _run_with_callbacks(calling: CallingStatement[None], stream: ResultStream, connection: object) -> None:

@@ -94,6 +94,7 @@ class ResultStream:
         self._unspooled = admission.unspooled_row_quota
         self._unspooled_bytes = 0  # charged to that quota for the chunk being sent
         self.version = 0  # the database version that the query read
+        self.has_newer_version, self.schema_header = False, b""  # only in a read transaction; see QueryResponse
         # The client's functions that are not installed, and whether they have kept the query from running.
         self.registered: RegisteredNames | None = values.decode_registered_names(request)
         self.needs_callbacks = False
@@ -334,6 +335,8 @@ class ResultStream:
             columns=values.encode_columns(self._columns),
             tables=values.encode_tables_read(self._tables),
             needs_no_callbacks=self._request.HasField("callbacks") and not self.needs_callbacks,
+            has_newer_version=self.has_newer_version,
+            schema_header=self.schema_header,
         )
         is_first, size_bytes, self._columns = True, 0, []
         async for packed in self._chunks():

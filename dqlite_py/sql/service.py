@@ -38,6 +38,7 @@ from dqlite_py.sql.client_liveness import ClientLiveness
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
+from dqlite_py.sql.later_writes import LaterWrites
 from dqlite_py.sql.leader_writes import LeaderWrites, refusal_response
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.machine import SqlCommand, whole_request_error
@@ -102,6 +103,7 @@ class SqlService:
         self.admission = SqlAdmission()
         self._shares = WriterFairness(now_s, request_timeout_s)
         self.freshness = ReadFreshness(replica, now_s)
+        self._later_writes = LaterWrites(replica)
         self.feeds = ChangeFeeds(replica, auth_cache, self.admission)
         self._inline = InlineQueryRunner(replica, now_s, auth_cache)
         self.temporary_tables = TemporaryTables(replica, self._liveness, self.admission)
@@ -227,7 +229,9 @@ class SqlService:
     def create_read_transaction(self) -> ReadTransaction:
         """Return a client's new read transaction on this member. The caller must close it."""
         databases, new_stream, wait = self._replica.databases, self._new_result_stream, self._wait_for_consistency
-        transaction = ReadTransaction(databases, self._auth_cache, self.admission, new_stream, wait, self._limits)
+        transaction = ReadTransaction(
+            databases, self._auth_cache, self.admission, new_stream, wait, self._limits, self._later_writes
+        )
         transaction.id = self._new_id(_SNAPSHOT_ID_BYTES)
         self._read_transactions[transaction.id] = transaction
         return transaction

@@ -181,7 +181,7 @@ class Database:
         self._restore_before_batch: Callable[[], None] = _no_hook  # undoes the caller's state of the running batch
         self._pins = WalPins()
         self._frozen: tuple[FrozenFile, ...] = ()  # ``freeze_file`` removes those that have ended
-        self._snapshots = ReadSnapshots(self._wal, self._vfs, path, self._read_file_page, reader_cache_kib)
+        self._snapshots = ReadSnapshots(self._wal, self._vfs, path, self._read_file_page, reader_cache_kib, temporary)
         self.budget: TransactionWriteBudget | None = None  # applies to transactions that begin later
         self._open_lock_connection()
         self._position = self._committed = self._end()

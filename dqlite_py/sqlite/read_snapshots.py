@@ -4,7 +4,7 @@ An open SQLite read transaction would block checkpoints and rollbacks for as lon
 idle. A ``ReadSnapshot`` holds no lock. It is a committed WAL position, and finds each page in the
 first of three places that has it:
 
-1. the pages that checkpoints have saved for it, because they were changed after that position;
+1. the pages that checkpoints have saved for it, in memory or in a file, because they were changed later;
 2. the WAL frames up to that position;
 3. the database file.
 
@@ -21,7 +21,7 @@ from __future__ import annotations
 import ctypes
 import itertools
 import math
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
 import apsw
@@ -31,6 +31,8 @@ from dqlite_py.sqlite.connections import open_configured
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.positions import WalPin, WalPosition
 from dqlite_py.sqlite.readers import PROGRESS_CHECK_STEPS, is_read_cancelled, run_in_read_transaction
+from dqlite_py.sqlite.spilled_pages import SpilledPages
+from dqlite_py.sqlite.temporary_files import TemporaryFileFailed, TemporaryFiles
 from dqlite_py.vfs.checksums import DamagedPageError
 from dqlite_py.vfs.file_header import as_rollback_journal_header
 from dqlite_py.vfs.files import VirtualWalVFS
@@ -39,6 +41,10 @@ from dqlite_py.vfs.wal import VirtualWal
 T = TypeVar("T")
 _SECTOR_BYTES: Final = 512
 _MAX_KEPT_INDEX_PAGES: Final = 8192  # about 0.5 MiB for each connection
+SPILL_AFTER_PAGES = 256  # of one snapshot; further pages are saved in a file
+# A page number in an index is charged as this fraction of a page, so the memory account also bounds the files.
+_INDEX_ENTRIES_PER_PAGE: Final = 32
+_SCHEMA_HEADER: Final = slice(40, 72)  # of the first page: from the schema cookie to the application ID
 
 
 class SnapshotMemory(Protocol):
@@ -74,8 +80,19 @@ class ReadSnapshot:
         self._snapshots = snapshots
         self._pin: WalPin | None = pin  # keeps superseded page images from being freed
         self.position, self.serial, self.owner, self.memory = pin.position, serial, owner, memory
-        self.saved_pages: dict[int, bytes] = {}  # only the checkpoint thread adds pages
+        # Each is an image, or an offset in ``spilled``. Only the checkpoint thread adds pages.
+        self.saved_pages: dict[int, bytes | int] = {}
+        self.spilled: SpilledPages | None = None
+        self.excluded_pages: Collection[int] = ()
+        self.schema_header = b""  # set by the first query; it differs between states whose schemas differ
         self.is_closed = False
+
+    def exclude_pages(self, numbers: set[int]) -> None:
+        """Make each query that needs one of these pages fail with SnapshotLost. No query may have run yet.
+
+        Every query needs the first page, so that stays readable. Raises SnapshotLost if the owner has no memory.
+        """
+        self._snapshots.exclude_pages(self, numbers - {1})
 
     def run(self, session: object, query: Callable[[apsw.Connection], T], *, is_single_use: bool = False) -> T:
         """(on a reader thread) Run ``query`` on this snapshot, and return its result.
@@ -100,7 +117,7 @@ class ReadSnapshot:
     def close(self) -> None:
         """Free the snapshot's pages. Its running queries fail with SnapshotLost. Thread-safe."""
         self.is_closed = True  # first: a reader that misses a saved page checks this afterwards
-        self._pin, self.saved_pages = None, {}
+        self._pin, self.saved_pages, self.spilled = None, {}, None
         self.memory.close()
         self._snapshots.forget(self)
 
@@ -128,19 +145,20 @@ class _PageReader:
     def read(self, number: int) -> bytes:
         """Return a page, or ``b""`` if it was never written. Raises SnapshotLost or DamagedPageError."""
         self.pages_left -= 1
-        if self.pages_left < 0:
+        if self.pages_left < 0 or number in self.snapshot.excluded_pages:
             raise SnapshotLost
         snapshot, frame = self.snapshot, self.frames.get(number)
         image = snapshot.saved_pages.get(number)
-        if image is not None:
-            return image
-        # A checkpoint may overwrite the page during this read, but it saves the page first.
-        try:
-            image = self._read_file_page(number) if frame is None else self._wal.read_page(frame)
-        except DamagedPageError:
-            if number not in snapshot.saved_pages and not snapshot.is_closed:
-                raise
-        image = snapshot.saved_pages.get(number, image)
+        if image is None:
+            # A checkpoint may overwrite the page during this read, but it saves the page first.
+            try:
+                image = self._read_file_page(number) if frame is None else self._wal.read_page(frame)
+            except DamagedPageError:
+                if number not in snapshot.saved_pages and not snapshot.is_closed:
+                    raise
+            image = snapshot.saved_pages.get(number, image)
+        if isinstance(image, int):
+            image = None if (spilled := snapshot.spilled) is None else spilled.read(image)
         if image is None or snapshot.is_closed:
             raise SnapshotLost
         return image
@@ -166,6 +184,7 @@ class _SnapshotFile:
         earlier_pages, start = divmod(offset, self._page_size)
         image = self.pages.read(earlier_pages + 1) or bytes(self._page_size)
         if not earlier_pages:
+            self.pages.snapshot.schema_header = image[_SCHEMA_HEADER]
             # SQLite empties its page cache whenever the change counter differs from the last one.
             image = as_rollback_journal_header(image, change_counter=self.pages.snapshot.serial)
         return image[start : start + amount]
@@ -224,9 +243,15 @@ class ReadSnapshots:
     """
 
     def __init__(
-        self, wal: VirtualWal, vfs: VirtualWalVFS, path: str, read_file_page: Callable[[int], bytes], cache_kib: int
+        self,
+        wal: VirtualWal,
+        vfs: VirtualWalVFS,
+        path: str,
+        read_file_page: Callable[[int], bytes],
+        cache_kib: int,
+        temporary: TemporaryFiles | None,
     ) -> None:
-        self._wal, self._vfs, self._path = wal, vfs, path
+        self._wal, self._vfs, self._path, self._temporary = wal, vfs, path, temporary
         self._read_file_page, self._cache_kib = read_file_page, cache_kib
         self._serials = itertools.count(1)
         self._latest: tuple[WalPosition | None, int] = None, 0  # the newest snapshot's position and serial
@@ -271,6 +296,13 @@ class ReadSnapshots:
     def has_running_read_before(self, end: WalPosition) -> bool:
         """Return whether a query of ``run_committed`` reads a state older than ``end``. Thread-safe."""
         return any(snapshot.position < end for snapshot in self.of_running_reads.copy().values())
+
+    def exclude_pages(self, snapshot: ReadSnapshot, numbers: set[int]) -> None:
+        """Implement ``ReadSnapshot.exclude_pages``."""
+        if not snapshot.memory.try_reserve(len(numbers) * self._wal.page_size // _INDEX_ENTRIES_PER_PAGE):
+            raise SnapshotLost
+        # With a serial of its own, the snapshot finds none of these pages in a connection's cache.
+        snapshot.excluded_pages, snapshot.serial = numbers, next(self._serials)
 
     def forget(self, snapshot: ReadSnapshot) -> None:
         """Stop saving pages for a closed snapshot."""
@@ -399,10 +431,23 @@ class ReadSnapshots:
 
     def _save(self, snapshot: ReadSnapshot, numbers: Iterable[int]) -> None:
         pages, saved = _PageReader(snapshot, self._wal, self._read_file_page), snapshot.saved_pages
+        page_size, temporary = self._wal.page_size, self._temporary
         for number in numbers:
-            if number <= snapshot.position.page_count and number not in saved:
-                while not snapshot.memory.try_reserve(self._wal.page_size):
-                    if snapshot.is_closed:
-                        raise SnapshotLost
-                    next((other for other in list(self._open) if other.owner == snapshot.owner), snapshot).close()
-                saved[number] = pages.read(number)
+            if number > snapshot.position.page_count or number in saved or number in snapshot.excluded_pages:
+                continue
+            if temporary is not None and len(saved) >= SPILL_AFTER_PAGES:
+                self._reserve(snapshot, page_size // _INDEX_ENTRIES_PER_PAGE)
+                try:
+                    spilled = snapshot.spilled = snapshot.spilled or SpilledPages(temporary, page_size)
+                    saved[number] = spilled.append(pages.read(number))
+                    continue
+                except TemporaryFileFailed:
+                    temporary = None  # the remaining pages of this checkpoint need memory
+            self._reserve(snapshot, page_size)
+            saved[number] = pages.read(number)
+
+    def _reserve(self, snapshot: ReadSnapshot, size_bytes: int) -> None:
+        while not snapshot.memory.try_reserve(size_bytes):
+            if snapshot.is_closed:
+                raise SnapshotLost
+            next((other for other in list(self._open) if other.owner == snapshot.owner), snapshot).close()

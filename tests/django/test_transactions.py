@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -18,7 +20,9 @@ from django.db.utils import ConnectionHandler  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
+from dqlite_py.session import deferred  # noqa: E402
 from dqlite_py.session.transaction import ClientTransaction  # noqa: E402
+from dqlite_py.sql.read_transactions import ReadTransaction  # noqa: E402
 from harness.processes import free_ports  # noqa: E402
 from tests.kit.django_settings import SHOP, configure  # noqa: E402
 from tests.kit.single_member import SingleMember  # noqa: E402
@@ -185,6 +189,62 @@ def test_begin_immediate_in_a_block_makes_other_writers_wait(shop: Any) -> None:
         with pytest.raises(OperationalError, match="within a transaction"):
             cursor.execute("BEGIN IMMEDIATE")
     assert names(shop) == ["chair"]
+
+
+@pytest.mark.parametrize("earlier", ["SELECT random() FROM sqlite_schema", "SELECT * FROM item WHERE name = 'desk'"])
+def test_a_block_sees_a_commit_that_leaves_its_earlier_reads_unchanged(shop, earlier):
+    with transaction.atomic(), shop.cursor() as cursor:
+        cursor.execute(earlier)
+        put(connections["other"], "lamp")
+        assert names(shop) == ["lamp"]
+        put(shop, "chair")
+    assert names(shop) == ["chair", "lamp"]
+
+
+def test_each_query_takes_one_request_while_no_table_that_was_read_is_written(shop, monkeypatch):
+    served, query = [], ReadTransaction.query
+    monkeypatch.setattr(ReadTransaction, "query", lambda self, *rest: served.append(self) or query(self, *rest))
+    with transaction.atomic():
+        assert shop.introspection.table_names() == shop.introspection.table_names()
+        put(connections["other"], "lamp")
+        assert names(shop) == names(shop) == ["lamp"]
+    assert served == served[:1] * 4
+
+
+def test_a_block_continues_after_an_exception_has_interrupted_a_query(shop, monkeypatch):
+    async def interrupted(_stream):
+        raise KeyboardInterrupt
+
+    with transaction.atomic():
+        assert names(shop) == []
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(deferred, "_receive", interrupted)
+            shop.cursor().execute("SELECT 'unread'")
+        assert names(shop) == []
+        put(shop, "lamp")
+    assert names(shop) == ["lamp"]
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_a_raw_begin_joins_its_block(shop, reads_first):
+    with pytest.raises(ZeroDivisionError), transaction.atomic():
+        if reads_first:
+            names(shop)
+        shop.cursor().execute("BEGIN")
+        put(shop, "lamp")
+        raise ZeroDivisionError
+    assert names(shop) == []
+
+
+def test_a_block_can_be_serialized_until_it_writes(shop):
+    put(shop, "lamp")
+    with transaction.atomic(), closing(sqlite3.connect(":memory:")) as copy:
+        assert names(shop) == ["lamp"]
+        copy.deserialize(shop.connection.serialize())
+        assert copy.execute("SELECT name FROM item").fetchall() == [("lamp",)]
+        put(shop, "chair")
+        with pytest.raises(sqlite3.OperationalError, match="serialize"):
+            shop.connection.serialize()
 
 
 def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:

@@ -111,6 +111,44 @@ def test_a_snapshot_belongs_to_one_database(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
+def test_a_version_is_resumed_only_from_the_complete_log_of_its_own_database(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        version = (await execute(leader, "CREATE TABLE later(a)")).version
+        newest = (await execute(leader, "INSERT INTO later VALUES(1)")).version
+        await leader.replica.databases.create("other")
+        for member in cluster.members:
+            with begin(member) as transaction:
+                assert await read(transaction, resumed_version=version) == ([0], version)
+        for database, wrong in ("other", version), (NAME, newest + 2), (NAME, 2):
+            with begin(leader) as transaction, pytest.raises(errors.SnapshotLost):
+                await read(transaction, "SELECT 1", database=database, resumed_version=wrong)
+        for _ in range(150):  # until the log is trimmed
+            await execute(leader, "INSERT INTO later VALUES(1)")
+        with begin(leader) as transaction, pytest.raises(errors.SnapshotLost):
+            await read(transaction, resumed_version=version)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_transaction_does_not_advance_on_a_new_leaders_history_or_without_a_leader(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        follower, successor = others_than(cluster, leader)
+        with begin(follower) as transaction:
+            before = await read(transaction)
+            reads = [pb.Read(version=before[1], tables=["t"])]
+            await execute(leader, "INSERT INTO t VALUES(1, 1)")
+            await leader.replica.transfer_leadership(successor.number)
+            await cluster.settle()
+            assert await read(transaction, reads=reads) == before
+            isolate(cluster, follower)
+            assert await read(transaction, reads=reads) == before
+            cluster.network.heal()
+
+    play_sql(tmp_path, scene)
+
+
 def test_a_greedy_tenant_exhausts_neither_snapshots_nor_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_SNAPSHOTS", 4)
     monkeypatch.setattr(admission, "MAX_SNAPSHOT_PAGES_BYTES", 64 << 10)

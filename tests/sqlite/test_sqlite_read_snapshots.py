@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -17,6 +18,8 @@ from dqlite_py.loop.tenants import FairQuota, Tenant
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
+from dqlite_py.system.disk import OsDisk
 from tests.kit.simulation.replicated import Workload, create, execute, replicate, statement
 
 FILL = statement("""WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT 100)
@@ -37,6 +40,13 @@ def take(database: Database, quota: FairQuota | None = None, user: str = "") -> 
 
 def read(database: Database, snapshot: ReadSnapshot, query: Any = contents) -> Any:
     return database.read(lambda session: snapshot.run(session, query))
+
+
+def enable_spilling(database: Database, directory: Path, monkeypatch: Any, require_space: Any = bool) -> TemporaryFiles:
+    files = TemporaryFiles(OsDisk(), str(directory / "temporary"), require_space)
+    monkeypatch.setattr("dqlite_py.sqlite.read_snapshots.SPILL_AFTER_PAGES", 2)
+    monkeypatch.setattr(database._snapshots, "_temporary", files)
+    return files
 
 
 @pytest.fixture
@@ -77,6 +87,7 @@ def test_a_snapshot_never_changes(tmp_path: Path, seed: int, monkeypatch: pytest
     workload, page_size = Workload(random, largest_bytes=6000), random.choice((512, 4096, 65536))
     with closing(create(tmp_path, "a", page_size)) as leader, closing(create(tmp_path, "b", page_size)) as follower:
         snapshots: list[tuple[Database, ReadSnapshot, Any]] = []
+        enable_spilling(random.choice((leader, follower)), tmp_path, monkeypatch)
         for _ in range(80):
             change_at_random(random, workload, leader, follower)
             database, speculates = random.choice((leader, follower)), random.random() < 0.15
@@ -188,6 +199,32 @@ def test_only_the_oldest_snapshots_of_an_owner_without_memory_are_closed(filled:
         assert read(filled, snapshot) == expected
         snapshot.close()
     assert quota.free_capacity == capacity_bytes
+
+
+def test_pages_beyond_the_memory_are_saved_in_a_verified_file(filled, tmp_path, monkeypatch):
+    files = enable_spilling(filled, tmp_path, monkeypatch)
+    expected, intact, damaged = filled.read(contents), take(filled, FairQuota(64 << 10)), take(filled)
+    replicate(filled, [], REWRITE)
+    assert filled.checkpoint().complete
+    damaged.spilled._file.xWrite(b"damage", 10_000)
+    with pytest.raises(SnapshotLost):
+        read(filled, damaged)
+    assert read(filled, intact) == expected
+    assert len(files._sizes) == 2
+    intact.close()
+    assert len(files._sizes) == 1
+
+
+def test_on_a_full_disk_pages_are_saved_only_in_memory(filled, tmp_path, monkeypatch):
+    def refuse(_size_bytes):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    enable_spilling(filled, tmp_path, monkeypatch, refuse)
+    monkeypatch.setattr("dqlite_py.sqlite.temporary_files._SPACE_CHECK_INTERVAL_BYTES", 50_000)
+    expected, roomy, tight = filled.read(contents), take(filled), take(filled, FairQuota(64 << 10), "ann")
+    replicate(filled, [], REWRITE)
+    assert filled.checkpoint().complete
+    assert (read(filled, roomy) == expected, tight.is_closed) == (True, True)
 
 
 def test_a_snapshot_that_is_closed_during_a_query_fails_it(filled: Database) -> None:

@@ -683,6 +683,11 @@ class WritePipeline:
         if self._drained:
             self._check_drained()
 
+    @property
+    def has_opened(self) -> bool:
+        """Whether the state machine has run its opening transaction since the pipeline last started."""
+        return self._opened
+
     def _machine_opened(self) -> None:
         self._opened = True
         callback, self._on_open = self._on_open, None

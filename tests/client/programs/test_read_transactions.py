@@ -170,6 +170,32 @@ def test_a_lost_snapshot_is_replaced_if_the_reads_agree(pair):
     assert value(reader, TOTAL) == 14
 
 
+@pytest.mark.parametrize(
+    ("write", "read", "is_served"),
+    [
+        ("INSERT INTO t VALUES (3, randomblob(5000000))", "SELECT count(*) FROM u", True),
+        ("INSERT INTO u VALUES (randomblob(5000000))", "SELECT count(*) FROM u", False),
+        ("INSERT INTO t VALUES (3, zeroblob(50000))", "PRAGMA page_count", False),
+        ("ALTER TABLE u ADD COLUMN w", "SELECT * FROM u", False),
+        ("PRAGMA user_version = 1", "PRAGMA user_version", False),
+    ],
+)
+def test_a_lost_snapshot_with_outdated_reads_serves_only_unchanged_data(pair, write, read, is_served):
+    reader, writer = pair
+    for sql in ("BEGIN", FIRST):
+        reader.execute(sql)
+    for sql in ("UPDATE t SET v = 7", write):
+        writer.execute(sql)
+    lose_snapshot(reader)
+    if is_served:
+        assert value(reader, read) == 0
+        writer.execute("INSERT INTO u VALUES (1)")
+        assert value(reader, read) == 0
+        assert_outdated(reader)
+    with pytest.raises(dqlite_py.TransactionLost):
+        reader.execute(FIRST if is_served else read)
+
+
 @pytest.mark.parametrize("kind", ["sync", "asyncio"])
 def test_a_large_result_streams_beside_later_queries_and_past_the_commit(url, kind, monkeypatch):
     monkeypatch.setattr(deferred, "MAX_BUFFERED_RESULT_BYTES", 10_000)
@@ -282,20 +308,17 @@ connection = dqlite_py.connect(sys.argv[1], autocommit=True)
 connection.execute("BEGIN")
 before = connection.execute("SELECT * FROM t").fetchall()
 if not os.fork():
-    try:
-        connection.execute("SELECT * FROM t")
-    except dqlite_py.TransactionLost:
-        connection.rollback()
-        connection.execute("DELETE FROM t")
-        sys.exit(0)
-    sys.exit(1)
+    assert connection.execute("SELECT * FROM t").fetchall() == before
+    connection.execute("DELETE FROM t")
+    connection.commit()
+    sys.exit(0)
 assert os.wait()[1] == 0
 assert connection.execute("SELECT * FROM t").fetchall() == before
 """
 
 
 @pytest.mark.usefixtures("pair")
-def test_a_snapshot_stays_with_the_parent_of_a_forked_process(url):
+def test_a_forked_child_continues_on_a_snapshot_of_its_own(url):
     done = run([sys.executable, "-c", FORK, url])
     assert done.returncode == 0, done.stderr
 
