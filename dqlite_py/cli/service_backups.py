@@ -84,7 +84,8 @@ def find_all_backups(directory: str, *, by_content: bool = False) -> list[str]:
     if service is None:
         return [with_credentials(directory)]
     is_searched = os.access(directory, os.R_OK) if by_content else _has_snapshots(directory)
-    return list(dict.fromkeys([_use_destination(service), *([os.path.abspath(directory)] if is_searched else [])]))
+    is_other = os.path.realpath(directory) != os.path.realpath(destination := _use_destination(service))
+    return [destination, os.path.abspath(directory)] if is_searched and is_other else [destination]
 
 
 def _use_destination(service: ServiceBackups) -> str:

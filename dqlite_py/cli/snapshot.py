@@ -32,7 +32,13 @@ from dqlite_py.cli.endpoints import (
 )
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
-from dqlite_py.cli.service_backups import find_backups, find_snapshot, keep_directory, with_credentials
+from dqlite_py.cli.service_backups import (
+    find_all_backups,
+    find_backups,
+    find_snapshot,
+    keep_directory,
+    with_credentials,
+)
 from dqlite_py.cli.snapshot_history import history_command
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
@@ -265,7 +271,8 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
     """List snapshots and recoverable time windows.
 
     Snapshots are listed newest first. The JSON output contains either the snapshots or, with
-    --windows, the windows.
+    --windows, the windows. By default, a table covers both the installed service's backups and the
+    current directory.
 
     \b
     Example:
@@ -275,7 +282,22 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
         raise click.UsageError(
             "--verify and --windows cannot be used together; to check the windows, run `dqlite-py snapshot verify`"
         )
-    inventory = _inventory(with_credentials(place) or find_backups(directory))
+    if place or output == "json":  # a row does not name its directory
+        *others, last = [with_credentials(place) or find_backups(directory)]
+    else:
+        *others, last = find_all_backups(directory)
+    for other in others:
+        click.echo(f"In {printable(other)}:")
+        try:
+            _print_inventory(_inventory(other), output, verify=verify, windows=windows)
+        except SnapshotRefused as error:  # the local copies matter most while the service's are unreachable
+            warn(error.reason)
+    if others:
+        click.echo(f"\nIn {printable(last)}:")
+    _print_inventory(_inventory(last), output, verify=verify, windows=windows)
+
+
+def _print_inventory(inventory: BackupInventory, output: str, *, verify: bool, windows: bool) -> None:
     if windows:
         _print_windows(inventory, output)
         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -21,7 +22,7 @@ def install(monkeypatch: pytest.MonkeyPatch, *locations: object) -> None:
     monkeypatch.setattr(service_backups, "service_backups", lambda: service)
 
 
-def test_commands_read_the_backups_of_the_service_unless_the_working_directory_has_some(
+def test_commands_read_the_backups_of_the_service_and_of_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(*words: str, code: int = 0) -> tuple[str, str]:
@@ -43,7 +44,12 @@ def test_commands_read_the_backups_of_the_service_unless_the_working_directory_h
     assert f"{destination} or {mirror}" in run("status", "a-n1-1.zip", code=1)[1]
     save_earlier(tmp_path, "own-n1", 5)
     listing, notes = run("list")
-    assert ("own-n1-5" in listing, "a-n1-7" in listing, str(destination) in notes) == (True, False, True)
+    assert ("own-n1-5" in listing, "a-n1-7" in listing, str(destination) in notes) == (True, True, True)
+    assert [row["name"] for row in json.loads(run("list", "-o", "json")[0])] == ["own-n1-5.zip"]
+    (tmp_path / "link").symlink_to(tmp_path)
+    for place in ("link", "own-n1-5.zip/unreachable"):
+        install(monkeypatch, tmp_path / place)
+        assert run("list")[0].count("own-n1-5.zip ") == 1
 
 
 @pytest.mark.parametrize(
