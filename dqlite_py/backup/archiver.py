@@ -258,6 +258,7 @@ class LogArchiver:
             segment = segments.parse_name(name)
             return segment is not None and (segment.member_name, segment.cluster_id) == (node, cluster_id)
 
+        self._destination.mount.check()
         if self._builder is None and not self._has_written:
             try:
                 for name in storage.remove_unfinished_writes(location, is_own):
@@ -395,9 +396,14 @@ class LogArchiver:
         segment, chunks = await run_in_backup_thread(
             lambda _: segments.encode_segment(*identity, batch, now_s, recipients, compress=self._is_bounded)
         )
+
+        def write(_tick: Callable[[], None]) -> None:
+            destination.mount.check()
+            segments.write_segment(destination.location, segment, chunks)
+
         if self._is_bounded:
             await self._reclaimer.require_room_in_bound(segment.size_bytes)
-        await run_in_backup_thread(lambda _: segments.write_segment(destination.location, segment, chunks))
+        await run_in_backup_thread(write)
         self._idle = None if batch.changes else segment
         if not self._has_written:
             self._has_written = True

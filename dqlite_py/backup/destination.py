@@ -12,6 +12,7 @@ from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.history import AppliedLog, applied_entry, fingerprint_in_log, mark_in_log, marks_differ
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
+from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
 
@@ -24,6 +25,7 @@ class BackupDestination:
     member_name: str
     recipients: AgeRecipients
     health: DestinationHealth
+    mount: MountGuard  # check it before each listing and each new backup
     history_s: float = 0.0  # the age limit of a bounded archive (``--snapshot-history``); 0 for any other
     # The archiver sets this when its changes have no snapshot to be replayed on.
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)

@@ -143,7 +143,7 @@ class SnapshotScheduler:
 
         The sleep ends at the latest when the next scheduled snapshot is due. After a failure, it
         also ends at the retry time ``retry_at_s``. If ``retry_at_s`` is None, it also ends when the
-        log archiver requests a snapshot.
+        log archiver requests a snapshot, or when the destination loses its mount.
         """
         wanted = self._destination.base_snapshot_needed if retry_at_s is None else asyncio.Event()
         while (now_s := self._now_s()) < self._next_s:
@@ -154,9 +154,19 @@ class SnapshotScheduler:
                 return
             with suppress(TimeoutError):
                 await asyncio.wait_for(wanted.wait(), timeout_s)
+            if retry_at_s is None and not await self._is_mounted():
+                return
             # The clock may have been put back by years.
             self._next_s = min(self._next_s, self._next_after_now())
         self._due_s, self._next_s = self._next_s, self._next_after_now()
+
+    async def _is_mounted(self) -> bool:
+        if (mount := self._destination.mount).mount_point:
+            try:
+                await run_in_backup_thread(lambda _: mount.check(), storage.PROBE_TIMEOUT_S)
+            except SnapshotRefused:  # the next attempt reports it
+                return False
+        return True
 
     def _now_s(self) -> float:
         """Return the time on which a majority of the voters' clocks agree.
@@ -219,6 +229,7 @@ class SnapshotScheduler:
             log.info("incomplete backup file deleted", extra={"path": os.path.join(location, name)})
 
     async def _list(self) -> tuple[BackupInventory, Timeline]:
+        await run_in_backup_thread(lambda _: self._destination.mount.check())
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
         timeline = inventory.timeline(self._replica.cluster_id)
         await self._destination.require_writable(timeline)

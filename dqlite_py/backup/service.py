@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from dqlite_py.backup import overlap
@@ -16,6 +17,7 @@ from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients, parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.inventory import BackupInventory
+from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
@@ -29,6 +31,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
 DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
+_MOUNT_FILES: Final = ("snapshot-dir.mount", "snapshot-mirror.mount")  # in the data directory
 _FINAL_ATTEMPTS: Final = 3
 _FINAL_RETRY_S: Final = 1.0
 _FINAL_BARRIER_S: Final = 2.0  # the other members may be gone already
@@ -74,7 +77,7 @@ class BackupService:
         self._places = [config.directory or member.data_dir + DEFAULT_DIRECTORY_SUFFIX]
         self._places += [config.mirror] if config.mirror else []
         recipients = parse_recipients(config.recipients)
-        destinations = _destinations(self._places, config, member.name, recipients)
+        destinations = _destinations(self._places, config, member, recipients)
         for destination in destinations:
             health.destinations.append(record := destination.health)
             reclaimer = SpaceReclaimer(destination, replica, member.data_dir, clock)
@@ -246,11 +249,14 @@ class BackupService:
 
 
 def _destinations(
-    places: list[str], config: SnapshotConfig, name: str, recipients: AgeRecipients
+    places: list[str], config: SnapshotConfig, member: MemberConfig, recipients: AgeRecipients
 ) -> list[BackupDestination]:
-    """Return the destinations of the member ``name``. Only the first one gets the archive of ``--snapshot-history``."""
+    """Return the destinations of a member. Only the first one gets the archive of ``--snapshot-history``."""
     records = [DestinationHealth(place, archive_interval_s=config.archive_interval_s) for place in places]
-    first, *mirrors = (BackupDestination(record.location, name, recipients, record) for record in records)
+    first, *mirrors = (
+        BackupDestination(place, member.name, recipients, record, MountGuard(place, Path(member.data_dir, file)))
+        for place, record, file in zip(places, records, _MOUNT_FILES, strict=False)
+    )
     if config.keeps_history:
         first.history_s, first.health.archive_interval_s = config.history_s, config.primary_archive_interval_s
     return [first, *mirrors]

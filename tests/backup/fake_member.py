@@ -46,7 +46,7 @@ class FakeBackupMember:
         """The first attempts to save a snapshot raise ``failures``."""
         self._failures = list(failures)
         self.saved: list[str] = []  # file names
-        self.data_dir = "/dev"  # any directory on another file system than the backups
+        self.data_dir = "/proc"  # any unwritable directory on another file system than the backups
         self.clock_error_s: Callable[[float], float] = lambda _elapsed_s: 0.0
 
     def now_s(self) -> float:

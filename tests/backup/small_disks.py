@@ -15,7 +15,7 @@ from tests.kit.requirements import MOUNTS, requires
 def mounted(path: Path, size_bytes: int) -> Iterator[Path]:
     """Yield a new directory with a tmpfs of this size."""
     requires(MOUNTS)
-    path.mkdir()
+    path.mkdir(exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", path], check=True)
     try:
         yield path

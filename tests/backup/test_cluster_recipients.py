@@ -18,6 +18,7 @@ from dqlite_py.backup import storage
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
 from dqlite_py.cli.main import main
 from dqlite_py.errors import PeerFailed, PeerUnreachable, RequestTimeout
@@ -87,7 +88,13 @@ class SimulatedMember:
         self.keys, self.state, self.has_reached = keys, "running", set()
         if keys is not None:
             own, replica = AgeRecipients(keys), self
-            self.destination = BackupDestination(str(self.directory), self.name, own, DestinationHealth(""))
+            self.destination = BackupDestination(
+                str(self.directory),
+                self.name,
+                own,
+                DestinationHealth(""),
+                MountGuard(str(self.directory), self.directory / "mount"),
+            )
             recipients = ClusterRecipients(replica, own, str(self.directory), [self.destination], BackupHealth())  # type: ignore[arg-type]
             await recipients.start()
             self._task = asyncio.ensure_future(recipients.run())

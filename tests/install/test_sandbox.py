@@ -10,8 +10,10 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.service_unit import parse_environment
+from harness.processes import eventually
 from harness.systemd.machine import INSTALL, UNITS, SystemdMachine
 from tests.install.sandbox_paths import BACKUPS, HOME, LONE, ODD, ROOT_HOME, SETTINGS, wait_for_backup
+from tests.install.services import DATA, insert, rows
 
 pytestmark = pytest.mark.process
 
@@ -111,6 +113,39 @@ def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(machine: Sys
     machine.check_output("systemctl restart dqlite-py")
     machine.check_output(f"umount --lazy /mnt/nas && {mount_used}")
     assert can_write(machine, "/mnt/nas/k3s")
+
+
+@pytest.mark.long
+def test_a_lost_mount_is_reported_until_the_operator_accepts_it(machine: SystemdMachine) -> None:
+    places = ("/var/lib/dqlite-py/data-snapshots", "/mnt/nas")
+
+    def is_reported() -> bool:
+        done = machine.run("dqlite-py status -o json")
+        return done.returncode == 1 and all(
+            f"{DATA}/snapshot-{name}.mount" in done.stdout for name in ("dir", "mirror")
+        )
+
+    for place in places:
+        machine.check_output(f"mkdir -p -m 777 {place} && mount -t tmpfs disk {place}")
+    machine.install_successfully(f"{LONE} {BACKUPS} --snapshot-mirror /mnt/nas/k3s")
+    for place in places:
+        wait_for_backup(machine, place)
+    machine.check_output(f"umount --lazy {' '.join(places)}")
+    eventually(is_reported, "status names both records")
+    machine.check_output(f"find {' '.join(places)} -mindepth 1 -delete")  # a write may have been in progress
+    machine.reboot()
+    machine.wait_until_ready()
+    insert(machine, 1)
+    eventually(is_reported, "status names both records after a reboot")
+    assert rows(machine) == [1]
+    assert "snapshot-mirror.mount" in machine.logs()
+    metrics = machine.check_output("curl -sS http://localhost:2381/metrics").splitlines()
+    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("dqlite_backup_failing")) == 4
+    assert not machine.check_output(f"find {' '.join(places)} -mindepth 1")
+    machine.check_output(f"rm {DATA}/snapshot-*.mount")
+    for place in places:
+        wait_for_backup(machine, place)
+    eventually(lambda: machine.run("dqlite-py status").returncode == 0, "status reports no problem", 120.0)
 
 
 @pytest.mark.long
