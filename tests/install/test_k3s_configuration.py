@@ -1,12 +1,15 @@
-"""Reading k3s's configuration. test_real_k3s_settings.py compares the same rules with k3s itself."""
+"""Reading k3s's configuration. test_k3s_parser.py and test_real_k3s_settings.py compare it with k3s itself."""
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
+from random import Random
 
 import pytest
 
-from dqlite_py.cli.installer.k3s import K3s, read_configuration
+from dqlite_py.cli.installer.k3s import K3s, read_configuration, read_k3s
+from dqlite_py.cli.installer.k3s_command import server_command
 
 
 def read(folder: Path, files: dict[str, str], flags: str = "", encoding: str = "utf-8", **variables: str) -> K3s:
@@ -43,6 +46,10 @@ def test_lists_are_extended_by_flags_and_by_keys_with_a_plus(tmp_path: Path) -> 
         ("'0123'", "0123"),
         ("12:30", "12:30"),
         ("~", ""),
+        ("n", "false"),
+        ("0987654321", "9.87654321e+08"),
+        ("250e12", "2.5e+14"),
+        ("1e999", "1e999"),
     ],
 )
 def test_scalars_have_the_meaning_that_k3s_gives_them(text: str, value: str, tmp_path: Path) -> None:
@@ -61,3 +68,39 @@ def test_only_a_token_in_the_operators_own_files_or_flags_counts_as_configured(t
     assert read(tmp_path, {"config.yaml": "token: own"}).configured_secret() == "own"
     (tmp_path / "token").write_text("from-file\n")
     assert read(tmp_path, {}, K3S_TOKEN_FILE=f"{tmp_path}/token").configured_secret() == "from-file"
+
+
+@pytest.mark.parametrize("without_libyaml", [False, True])
+def test_tabs_may_separate_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_libyaml: bool) -> None:
+    if without_libyaml:
+        monkeypatch.setattr("yaml.__with_libyaml__", False)
+    assert read(tmp_path, {"config.yaml": "disable:\ta\t# why\ndisable+: b\t\n"}).items("disable") == ["a", "b"]
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_command_in_a_shell_is_read_as_the_shell_runs_it(tmp_path: Path, seed: int) -> None:
+    random, program = Random(seed), tmp_path / "k3s"
+    program.write_text('#!/bin/sh\nprintf "%s\\0" "$K3S_TOKEN" "$0" "$@"\n')
+    program.chmod(0o755)
+    variables = {"PATH": "/usr/bin:/bin", "A": " --one 'two' ", "B": "b"}
+    parts = ["--a=", "5%", "$A", "${B}", "$NONE", '"$A;"', "'$B |'", '""', r"\ ", r'"\"\a\$"', "-#"]
+    before = ["", "set -e; ", "B=$A\n", "K3S_TOKEN=local; ", 'export K3S_TOKEN="$B c" && ', "# k3s server\n"]
+    for _ in range(40):
+        start = random.choice(before) + random.choice(["", "exec ", "K3S_TOKEN=$A ", "exec env K3S_TOKEN=t nice "])
+        flags = " ".join("".join(random.choices(parts, k=random.randint(1, 3))) for _ in range(4))
+        script = f"{start}{program} \\\n server {flags}{random.choice(['', ' 2>&1', ' | cat -u', '; true --no'])}"
+        command = [*random.choice([["/bin/sh", "-c"], ["env", "B=other", "sh", "-ec"]]), script]
+        words, environment = server_command(command, variables)
+        printed = subprocess.check_output(command, env=variables, text=True, timeout=60)
+        assert [environment.get("K3S_TOKEN", ""), *words] == printed.split("\0")[:-1], command
+
+
+def test_a_flag_that_a_shell_computes_is_named_and_not_guessed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = f"""/bin/k3s server -c {tmp_path}/c -d {tmp_path} --node-ip "$(hostname -I | cut -d" " -f1)" --disable=a"""
+    monkeypatch.setattr("dqlite_py.cli.installer.k3s.find_unit_file", lambda name: tmp_path / name)
+    monkeypatch.setattr("dqlite_py.cli.installer.k3s.read_command", lambda _: (["/bin/sh", "-c", script], {}))
+    k3s = read_k3s()
+    assert (k3s.program, k3s.values("node-ip"), k3s.values("disable")) == ("/bin/k3s", [], ["a"])
+    assert "--node-ip" in capsys.readouterr().err

@@ -7,15 +7,17 @@ import hmac
 import os
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, auto
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.flags import read_text
+from dqlite_py.cli.installer.k3s_command import UNKNOWN, server_command
 from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.service_unit import find_unit_file, read_command
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import StartRefused
@@ -215,7 +217,7 @@ def read_k3s(*, before_installer: bool = False) -> K3s:
     With ``before_installer``, or without a unit, the result describes the unit that k3s's installer would write.
     """
     if not before_installer and (unit := find_unit_file(K3S_UNIT)):
-        words, environment = read_command(K3S_UNIT)
+        words, environment = _known_parts(*server_command(*read_command(K3S_UNIT)))
         file = Path(f"{unit}.env") if f"{unit}.env" in read_text(unit) else None
     else:
         try:
@@ -225,6 +227,25 @@ def read_k3s(*, before_installer: bool = False) -> K3s:
         environment = {key: value for key, value in os.environ.items() if key[:4] == "K3S_" and key != TOKEN_VARIABLE}
         file = Path(os.environ.get("INSTALL_K3S_SYSTEMD_DIR") or Layout().unit_directory, f"{K3S_UNIT}.env")
     return replace(read_configuration(words, environment), environment_file=file)
+
+
+def _known_parts(words: Sequence[str], environment: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Drop the flags and variables that a shell computes, and name them in a warning."""
+    flags = [f"--{name}={value}" for name, value in _flags(words[1:])]
+    unknown = [*flags, *(f"{key}={value}" for key, value in environment.items() if key.startswith(("K3S_", "AWS_")))]
+    names = [word.partition("=")[0].replace(UNKNOWN, "*") for word in unknown if UNKNOWN in word]
+    if names or any(UNKNOWN in word for word in words):
+        _warn_of_script(f"the values of {', '.join(names)}" if names else "any settings")
+    known = {key: value for key, value in environment.items() if UNKNOWN not in value}
+    return ["k3s" if UNKNOWN in words[0] else words[0], *(flag for flag in flags if UNKNOWN not in flag)], known
+
+
+@cache  # a command warns once
+def _warn_of_script(names: str) -> None:
+    warn(
+        f"{K3S_UNIT} starts k3s through a script, so dqlite-py cannot see {names} that the script computes. Keep "
+        f"k3s's token, addresses, datastore and shared settings in {_DEFAULT_CONFIG}"
+    )
 
 
 def read_configuration(command: Sequence[str], environment: Mapping[str, str]) -> K3s:
@@ -264,29 +285,8 @@ def _read_yaml(path: Path, rank: Rank) -> Iterator[K3sSetting]:
     """Yield the settings of a file's first document. A key may be repeated."""
     if not (text := read_text(path)):
         return
-    import yaml  # a dry run of install.sh may lack it
+    from dqlite_py.cli.installer.k3s_yaml import read_settings  # a dry run of install.sh may lack PyYAML
 
-    try:
-        document = next(yaml.compose_all(text, yaml.SafeLoader), None)
-    except yaml.YAMLError as error:
-        # The error's own text quotes the line, which may hold a token.
-        mark = getattr(error, "problem_mark", None)
-        raise StartRefused(reason=f"{path} is not valid YAML{f' (line {mark.line + 1})' if mark else ''}") from None
-    if document is None or document.tag.endswith(":null"):
-        return
-    if not isinstance(document, yaml.MappingNode):
-        raise StartRefused(reason=f"{path} must contain a mapping of k3s's settings")
-    for key, node in document.value:
-        name, nodes = str(key.value).removesuffix("+"), node.value if isinstance(node, yaml.SequenceNode) else [node]
-        values = tuple(_scalar(one.tag, one.value) for one in nodes if isinstance(one, yaml.ScalarNode))
-        yield K3sSetting(_SHORT_FLAGS.get(name, name), values, str(path), rank, appends=name != key.value)
-
-
-def _scalar(tag: str, text: str) -> str:
-    """Return the text that k3s makes of a scalar, which it reads by the rules of YAML 1.1."""
-    if tag.endswith(":bool"):
-        return str(text.lower() in ("true", "yes", "on")).lower()
-    if tag.endswith(":int"):
-        with suppress(ValueError):
-            return str(int(text, 8 if text.isdecimal() and text[0] == "0" else 0))
-    return "" if tag.endswith(":null") else text.strip()
+    for key, values in read_settings(text, str(path)):
+        name = key.removesuffix("+")
+        yield K3sSetting(_SHORT_FLAGS.get(name, name), values, str(path), rank, appends=name != key)
