@@ -135,13 +135,13 @@ def test_a_rejoin_keeps_the_operators_changes_and_survives_an_upgrade(tmp_path: 
         first.install_successfully(f"--cluster-init {TOKEN} --address 10.0.0.1 --log-level warn")
         second.install_successfully(f"--server https://10.0.0.1:2379 {TOKEN} --address 10.0.0.2")
         insert(second, 1)
-        second.check_output("dqlite-py snapshot save /root/old.zip")
+        second.check_output("dqlite-py snapshot save /tmp/old.zip")
         unit = first.path / UNITS / "dqlite-py.service"
         expected = unit.read_text().replace("--cluster-init", "--server=https://10.0.0.2:2379")
         unit.write_text(f"{unit.read_text()}[Service]\nNice=1\n")
         add_drop_in(first, "Environment=DQLITE_PY_SNAPSHOT_DIR=own")
         first.check_output("systemctl stop dqlite-py")
-        second.check_output("dqlite-py service restore /root/old.zip")
+        second.check_output("dqlite-py service restore /tmp/old.zip")
         first.check_output("dqlite-py service rejoin --server https://10.0.0.2:2379")
         assert unit.read_text() == f"{expected}[Service]\nNice=1\n"
         first.check_output("dqlite-py service upgrade")

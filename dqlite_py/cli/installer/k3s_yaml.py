@@ -55,7 +55,7 @@ def _parse(text: str) -> _Value:
     return next(_values(events, {}), None)
 
 
-def _values(events: Iterator[Any], anchors: dict[str, _Value]) -> Iterator[_Value]:
+def _values(events: Iterator[Any], anchors: dict[str | None, _Value]) -> Iterator[_Value]:
     """Yield the values up to the end of the current collection."""
     value: _Value
     for event in events:
