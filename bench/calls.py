@@ -254,6 +254,7 @@ class TracedCluster:
         """Yield each kind of request, first without and then with authentication. Call this only once."""
         yield from self._key_ways(None)
         yield from self._sql_ways("")
+        yield from self._django_blocks()
         yield from self._batched_updates()
         yield from self._batched_inserts()
         yield from self._concurrent_selects()
@@ -292,6 +293,16 @@ class TracedCluster:
                 execute("COMMIT")
 
             yield Way("transaction", transfer, roles)
+
+    def _django_blocks(self) -> Iterator[Way]:
+        with closing(dqlite_py.connect(f"dqlite://{self._addresses[1]}/calls", autocommit=True)) as connection:
+            connection.session.policy = connection.session.policy._replace(advances_snapshots=True)
+
+            def block() -> None:
+                for text in ("BEGIN", *["SELECT balance FROM account"] * 4, "COMMIT"):
+                    connection.execute(text).fetchall()
+
+            yield Way("django-block", block, {CLIENT: "driver", "n2": "that follower"})
 
     def _batched_updates(self) -> Iterator[Way]:
         prefix = b"/registry/pods/"

@@ -243,6 +243,11 @@ class Replica:
         return self._components.readiness.why_cannot_serve()
 
     @property
+    def has_unapplied_entries(self) -> bool:
+        """Whether this member has received log entries whose effect is not visible to local readers yet."""
+        return self._components.raft.last_index > self._applied.index
+
+    @property
     def applied_index(self) -> int:
         """The last log index whose effect is visible to local readers."""
         return self._applied.index

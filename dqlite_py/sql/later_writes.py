@@ -30,6 +30,10 @@ class LaterWrites:
         self._replica = replica
         replica.register_call(CHECK_READS_CALL, self._serve_check_reads)
 
+    def may_exist(self, name: str, index: int) -> bool:
+        """Return whether this member has received an entry that may have written the database after ``index``."""
+        return self._replica.has_unapplied_entries or self._replica.databases.last_write_index(name) > index
+
     @property
     def may_be_unapplied(self) -> bool:
         """Whether another member leads, and may have acknowledged writes that this one has not applied."""

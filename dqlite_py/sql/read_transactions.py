@@ -142,7 +142,12 @@ class ReadTransaction:
         snapshot = self._snapshot or await self._take_snapshot(request, caller)
         if request.database != self._database or (self._is_resumed and _SIZE_PRAGMAS.search(request.statement.sql)):
             raise SnapshotLost
-        if request.reads and calling is None and await self._has_newer_version(request):
+        may_advance = request.reads and calling is None and self._reaches_leader
+        if (
+            may_advance
+            and self._later_writes.may_exist(self._database, index_of(self._version))
+            and await self._has_newer_version(request)
+        ):
             newer = await self._advance(request, caller, snapshot)
             snapshot, stream.has_newer_version = newer or snapshot, newer is None
         require_read_permission(await self._auth_cache.committed_state(), caller, self._database)
@@ -160,7 +165,7 @@ class ReadTransaction:
 
     async def _has_newer_version(self, request: pb.QueryRequest) -> bool:
         """Return whether the database has changed. The snapshot stays valid, so False is always a safe result."""
-        if self._reaches_leader and self._later_writes.may_be_unapplied:
+        if self._later_writes.may_be_unapplied:
             try:
                 async with asyncio.timeout(LEADER_TIMEOUT_S):
                     await self._wait_for_consistency(request)

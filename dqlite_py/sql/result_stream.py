@@ -344,7 +344,8 @@ class ResultStream:
                 message.packed_rows = packed
                 del packed  # the message has a copy, and the client may be slow
                 yield message
-                await self._streams.wait_for_later_iteration(self.tenant.name, _PACKED_MESSAGE_S)
+                if self._produced_bytes > FIRST_CHUNK_BYTES:  # a small result costs no more than a unary response
+                    await self._streams.wait_for_later_iteration(self.tenant.name, _PACKED_MESSAGE_S)
                 message, is_first = pb.QueryResponse(), False
                 continue
             for row in msgpack.unpackb(packed):

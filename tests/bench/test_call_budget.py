@@ -42,7 +42,7 @@ def check(*program: str, way: str = "") -> subprocess.CompletedProcess[str]:
 def test_no_request_exceeds_its_committed_counts() -> None:
     done = check("-m", "bench")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "18 kinds of request are within" in done.stdout
+    assert "19 kinds of request are within" in done.stdout
 
 
 @pytest.mark.timeout(600)

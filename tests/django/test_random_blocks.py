@@ -29,7 +29,8 @@ CELLS = [(table, key) for table in TABLES for key in (1, 2)]
 class Run:
     """Every write stores a new value, so a block's reads hold in one contiguous range of ``states``."""
 
-    def __init__(self, random, writer, fault, is_current):
+    def __init__(self, random, writer, members, fault, is_current):
+        self.members = members  # a connection to each
         self.random, self.writer, self.fault, self.is_current = random, writer, fault, is_current
         self.states, self.events = [dict.fromkeys(CELLS, 0)], Counter()
 
@@ -66,6 +67,8 @@ class Run:
         if self.random.random() < 0.6:
             with self.writer:
                 self.states.append(self.update(self.writer.execute))
+            for member in self.members:  # a block need not see a write that has not reached its server
+                member.execute("SELECT 1")
         if self.random.random() < 0.2:
             self.had_fault = True
             self.fault(self.random)
@@ -128,7 +131,8 @@ def run_blocks(endpoints, seed, count, fault, *, is_current=True):
         connections["default"].ensure_connection()
         connections["default"].connection.create_function("same", 1, lambda value: value)
         stack.enter_context(writing_twins(url))
-        run = Run(Random(seed), writer, fault, is_current)
+        members = [stack.enter_context(closing(dqlite_py.connect(f"dqlite://{one}/shop"))) for one in endpoints]
+        run = Run(Random(seed), writer, members, fault, is_current)
         for _ in range(count):
             run.block()
         stored = {(table, key): v for table in TABLES for key, v in writer.execute(f"SELECT k, v FROM {table}")}

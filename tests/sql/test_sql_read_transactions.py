@@ -131,6 +131,23 @@ def test_a_version_is_resumed_only_from_the_complete_log_of_its_own_database(tmp
     play_sql(tmp_path, scene)
 
 
+def test_a_follower_advances_to_a_write_that_it_has_received_but_not_applied(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, unapplied = leader_of(cluster), 0
+        for count in range(1, 6):
+            follower, other = others_than(cluster, leader)
+            isolate(cluster, other)  # so that each commit needs this follower
+            with begin(follower) as transaction:
+                reads = [pb.Read(version=(await read(transaction, "SELECT 1"))[1], tables=["sqlite_schema"])]
+                version = (await execute(leader, "INSERT INTO t(b) VALUES(1)")).version
+                unapplied += follower.replica.has_unapplied_entries
+                assert await read(transaction, reads=reads) == ([count], version)
+        assert unapplied
+        cluster.network.heal()
+
+    play_sql(tmp_path, scene)
+
+
 def test_a_transaction_does_not_advance_on_a_new_leaders_history_or_without_a_leader(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
