@@ -36,6 +36,7 @@ from dqlite_py.status.findings import (
 )
 from dqlite_py.status.formatting import format_date, format_duration, format_size
 from dqlite_py.status.problem import Finding
+from dqlite_py.status.stopping import obstacles_to_stopping
 from dqlite_py.system.tls.expiry import CA_CERT
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
@@ -48,18 +49,25 @@ OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index"
 
 @click.command("status", cls=SuggestingCommand)
 @click.option("--cluster", is_flag=True, help="Query every member of the cluster, not only the endpoints.")
+@click.option("--ok-to-stop", is_flag=True, help="Only check that any one member can stop, as before a reboot.")
 @connection_and_output_options
-def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> int:
+def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> int:
     """Show the cluster's members and any problems.
 
     All members are listed, but only the endpoints are queried unless you pass --cluster. Problems
     go to standard error, the most serious first, each with a remedy. The exit code is 1 if the
     endpoints or their cluster have a problem, or, with --cluster, if any member has one. On an
     installed server, a k3s that does not use this datastore is reported too.
+
+    With --ok-to-stop, the exit code is 0 only if all voters run and have caught up, and a quorum
+    remains without any one of them. Other problems, such as different versions, are ignored.
     """
+    cluster = cluster or ok_to_stop
     first = with_local_causes(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
     refresh = partial(refresh_survey, tls=tls, all_members=cluster)
-    view, problems = _poll_until_stable(first, refresh)
+    if ok_to_stop:
+        return _report_obstacles(*_poll_until_stable(first, refresh, obstacles_to_stopping), output)
+    view, problems = _poll_until_stable(first, refresh, lambda before, now: diagnose_cluster(before, now, time.time()))
     holders = find_holders(view, refresh) if cluster else None
     if output == "json":
         print_rows([status_row(view, one) | (holders.fields(one) if holders else {}) for one in view.reports], output)
@@ -82,6 +90,19 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     # A health check of one server must not fail, and get it restarted, because another is down.
     failures = [problem for problem in findings if not problem.is_advisory]
     return 1 if any(cluster or not failure.is_about_other_member for failure in failures) else 0
+
+
+def _report_obstacles(view: ClusterView, obstacles: list[Finding], output: str) -> int:
+    """Print the result of ``--ok-to-stop``, and return the exit code."""
+    if output == "json":
+        print_rows([status_row(view, one) for one in view.reports], output)
+    elif not obstacles:
+        click.echo("Any one member can stop now.")
+    for obstacle in obstacles:
+        click.echo(f"dqlite-py: {obstacle.text}", err=True)
+    if obstacles:
+        click.echo("dqlite-py: it is not safe to stop a member. `dqlite-py status --cluster` has details", err=True)
+    return 1 if obstacles else 0
 
 
 def _with_largest_consumer(finding: Finding, view: ClusterView) -> Finding:
@@ -112,7 +133,9 @@ def _ca_notes(view: ClusterView) -> list[str]:
 
 
 def _poll_until_stable(
-    view: ClusterView, refresh: Callable[[ClusterView], ClusterView]
+    view: ClusterView,
+    refresh: Callable[[ClusterView], ClusterView],
+    diagnose: Callable[[ClusterView, ClusterView], list[Finding]],
 ) -> tuple[ClusterView, list[Finding]]:
     """Query the servers' status until transient problems, such as an election, have passed.
 
@@ -121,7 +144,7 @@ def _poll_until_stable(
     """
     before, until_s = view, time.monotonic() + TRANSIENT_GRACE_S
     while True:
-        problems = diagnose_cluster(before, view, time.time())
+        problems = diagnose(before, view)
         if time.monotonic() > until_s or not any(one.is_transient for one in problems):
             return view, problems
         time.sleep(POLL_INTERVAL_S)
