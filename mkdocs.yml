@@ -68,6 +68,7 @@ nav:
       - comparison.md
   - Kubernetes guides:
       - k3s.md
+      - ansible.md
       - virtual-ip.md
       - kubernetes.md
       - migration.md
@@ -93,6 +94,7 @@ nav:
       - cluster-management.md
       - addresses.md
       - upgrading.md
+      - reboots.md
       - monitoring.md
       - troubleshooting.md
       - keyspace-usage.md

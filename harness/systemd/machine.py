@@ -110,7 +110,8 @@ class SystemdMachine:
         ]
 
     def power_off(self) -> None:
-        """Kill every process of the machine, and lose its mounts."""
+        """Kill every process of the machine, and lose its mounts. Commands fail until the next boot."""
+        self._machine.shell = ["sh", "-c", "echo 'the machine is off' >&2; exit 255"]  # its PID may be reused
         self._power.close()
 
     def _visible(self) -> Mapping[str, object]:

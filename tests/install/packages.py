@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Literal
 
-from harness import REPOSITORY
+from harness import REPOSITORY, released
 from harness.systemd.machine import SystemdMachine
 from harness.toolchains import cache
 from tests.install.roots import build_tools, wheel_of_checkout
@@ -69,6 +69,25 @@ def package_of_checkout(kind: Format, version: str = "") -> Path:
     return package
 
 
+def deb_of_release(commit: str) -> Path:
+    """Return a .deb with a release's program and package scripts, and the checkout's dependencies."""
+    released.source(commit)  # raises NotInClone
+    runtime = _runtime()
+
+    def make(folder: Path) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            source, tree, archive = (Path(scratch, name) for name in ("source", "tree", "source.tar"))
+            subprocess.run(["git", "archive", "--prefix=source/", "-o", archive, commit], cwd=REPOSITORY, check=True)
+            subprocess.run(["tar", "-xf", archive], cwd=scratch, check=True)
+            wheel = wheel_of_checkout(build_tools(), Path(scratch), source)
+            shutil.copytree(runtime, tree, symlinks=True)
+            _run_script("onefile/program.sh", sys.executable, wheel, tree, checkout=source)
+            _run_script("deploy/packages/build.sh", sys.executable, tree, folder, "deb", checkout=source)
+
+    (package,) = _cached(f"released-deb-{commit}-{runtime.parent.name}", make).iterdir()
+    return package
+
+
 def copy_package(machine: SystemdMachine, package: Path) -> str:
     """Copy a package to a machine, make the machine's /usr writable, and return the path there."""
     machine.check_output(WRITABLE_USR)
@@ -111,5 +130,5 @@ def _digest(files: Iterable[Path], text: str) -> str:
     return hashlib.sha256(b"\0".join([text.encode(), *contents])).hexdigest()[:16]
 
 
-def _run_script(*words: str | Path) -> None:
-    subprocess.run(["sh", *words], cwd=REPOSITORY, check=True, timeout=BUILD_TIMEOUT_S)
+def _run_script(*words: str | Path, checkout: Path = REPOSITORY) -> None:
+    subprocess.run(["sh", *words], cwd=checkout, check=True, timeout=BUILD_TIMEOUT_S)

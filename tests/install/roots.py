@@ -91,11 +91,11 @@ def build_environment(packages: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages.glob("*-none-any.whl")))}
 
 
-def wheel_of_checkout(packages: Path, folder: Path) -> str:
-    """Build this checkout into ``folder`` and return the path of the wheel."""
+def wheel_of_checkout(packages: Path, folder: Path, checkout: Path = REPOSITORY) -> str:
+    """Build a checkout into ``folder`` and return the path of the wheel."""
     subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={folder}"],
-        cwd=REPOSITORY,
+        cwd=checkout,
         env=build_environment(packages),
         check=True,
         capture_output=True,

@@ -1,0 +1,62 @@
+"""Collects the inventory and the inspections on the control node, and returns the plan of ``planning``."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from ansible.plugins.action import ActionBase
+from ansible.utils.display import Display
+from ansible.utils.hashing import secure_hash
+from ansible_collections.dqlite_py.k3s.plugins.plugin_utils.planning import Host, Machine, Refused, Software, plan
+
+_FILES = ("package", "k3s_binary", "k3s_installer", "k3s_images")
+
+
+class ActionModule(ActionBase):
+    """The action ``dqlite_py.k3s.plan``."""
+
+    _VALID_ARGS = frozenset(("playbook", "other_inspections"))
+    _requires_connection = False
+
+    def run(self, tmp: None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Return the plan, or a failure that ends the playbook."""
+        super().run(tmp, task_vars)
+        try:
+            result = plan(self._task.args["playbook"], list(self._hosts(task_vars)))
+        except Refused as error:
+            return {"failed": True, "msg": str(error)}
+        for text in result["notices"]:
+            Display().warning(text)
+        return {"changed": False, **result}
+
+    def _hosts(self, variables: Mapping[str, Any]) -> Iterator[Host]:
+        servers, agents = (variables["groups"].get(name, []) for name in ("server", "agent"))
+        if both := {*servers} & {*agents}:
+            raise Refused(f"Remove {', '.join(sorted(both))} from the group `agent`; a server runs pods too")
+        selected = variables["ansible_play_hosts_all"]
+        others = {result["item"]: result for result in self._task.args["other_inspections"]}
+        for name in (*servers, *(agent for agent in agents if agent in selected)):
+            own = variables["hostvars"][name]
+            state = (others.get(name) or own.get("dqlite_py_inspection", {})).get("machine")
+            software = Software() if self._task.args["playbook"] == "reboot" else _software(own)
+            yield Host(name, name in servers, name in selected, Machine(**state) if state else None, software)
+
+
+def _software(variables: Mapping[str, Any]) -> Software:
+    values = {name: str(variables.get(f"dqlite_py_{name}") or "") for name in (*_FILES, "k3s_version")}
+    for name in _FILES:
+        # Ansible would resolve a relative path inside this collection.
+        if values[name] and not (os.path.isabs(values[name]) and os.path.isfile(values[name])):
+            raise Refused(f"dqlite_py_{name}: {values[name]} is not the absolute path of a file on the control node")
+    if values["k3s_binary"] and values["k3s_version"]:
+        raise Refused("Set only one of dqlite_py_k3s_binary and dqlite_py_k3s_version")
+    return Software(**values, k3s_sha256=values["k3s_binary"] and _sha256(values["k3s_binary"]))
+
+
+@cache  # for the one task that this process runs
+def _sha256(path: str) -> str:
+    return secure_hash(path, hashlib.sha256)

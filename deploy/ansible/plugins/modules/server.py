@@ -1,0 +1,88 @@
+"""Runs ``dqlite-py service install --k3s`` and ``service set``, and checks the quorum before a restart."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.dqlite_py.k3s.plugins.module_utils import machine
+from ansible_collections.dqlite_py.k3s.plugins.module_utils.flags import flag_changes
+from ansible_collections.dqlite_py.k3s.plugins.module_utils.quorum import wait_until_ok_to_stop
+
+ARGUMENTS = {
+    "membership": {"choices": ["create", "join", "keep"], "required": True},
+    "url": {},
+    "token": {"no_log": True},
+    "flags": {"type": "dict", "default": {}},
+    "variables": {"type": "dict", "default": {}, "no_log": True},
+    "virtual_ip": {},
+    "k3s_installer": {},
+    "is_offline": {"type": "bool"},
+    "has_new_files": {"type": "bool"},  # in check mode they are not in place, so a dry run cannot see them
+    "allow_downtime": {"type": "bool"},
+    "quorum_timeout_s": {"type": "int", "required": True},
+    "start_timeout_s": {"type": "int", "required": True},
+}
+
+
+def _commands(parameters: dict[str, Any]) -> list[list[str]]:
+    """Return the subcommands of ``service``. A member keeps the saved flags that the inventory does not name."""
+    options = {"k3s-installer": parameters["k3s_installer"], "virtual-ip": parameters["virtual_ip"]}
+    install = ["install", "--k3s", *(f"--{name}={value}" for name, value in options.items() if value)]
+    if parameters["membership"] == "keep":
+        changes = flag_changes(parameters["flags"], machine.saved_flags())
+        return [["set", *changes], install] if changes else [install]
+    role = "--cluster-init" if parameters["membership"] == "create" else f"--server={parameters['url']}"
+    return [[*install, role, *flag_changes(parameters["flags"], [])]]
+
+
+def _service(module: AnsibleModule, words: list[str]) -> dict[str, Any]:
+    variables = machine.installer_variables(module)
+    if module.params["token"]:  # every user can read a command line
+        variables["DQLITE_PY_TOKEN"] = module.params["token"]
+    command = [machine.find_program(module, "dqlite-py"), "service", *words, "-o", "json"]
+    return json.loads(machine.run(module, command, variables, module.params["start_timeout_s"]))
+
+
+def _check_restarts(module: AnsibleModule, units: list[str]) -> None:
+    """Starting a stopped member or k3s costs nothing, and may be the repair that the check would wait for."""
+    running = [unit for unit in (machine.MEMBER_UNIT, machine.SERVER_UNIT) if machine.is_active(module, unit)]
+    if machine.MEMBER_UNIT in running and {*running} & {*units}:
+        wait_until_ok_to_stop(module, module.params["quorum_timeout_s"], allow_downtime=module.params["allow_downtime"])
+
+
+def _apply(module: AnsibleModule, words: list[str]) -> dict[str, Any]:
+    if module.params["membership"] != "keep":
+        return _service(module, words)
+    preview = _service(module, [*words, "--dry-run"])
+    _check_restarts(module, preview["restarts"])
+    return preview if module.check_mode else _service(module, words)
+
+
+def main() -> None:
+    """Run the module."""
+    module = AnsibleModule(ARGUMENTS, supports_check_mode=True)
+    is_new = module.params["membership"] != "keep"
+    try:
+        commands = _commands(module.params)
+    except ValueError as error:
+        module.fail_json(msg=str(error))
+    if module.check_mode and (is_new or module.params["has_new_files"] or module.params["k3s_installer"]):
+        _check_restarts(module, [] if is_new else [machine.SERVER_UNIT])
+        module.exit_json(changed=True)
+    if machine.is_before_0_6(module):
+        module.fail_json(msg="This machine needs dqlite-py 0.6.0 or later. Run the playbook dqlite_py.k3s.upgrade")
+    results = [_apply(module, words) for words in commands]
+    changes, restarts, warnings = (
+        list(dict.fromkeys(item for result in results for item in result[key]))
+        for key in ("changes", "restarts", "warnings")
+    )
+    for warning in warnings:
+        module.warn(warning)
+    is_changed = any(result["changed"] for result in results)
+    module.exit_json(changed=is_changed, changes=changes, restarts=restarts, diff={"prepared": "\n".join(changes)})
+
+
+if __name__ == "__main__":
+    main()

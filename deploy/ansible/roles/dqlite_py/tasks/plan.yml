@@ -1,0 +1,27 @@
+---
+- name: Inspect the machine
+  dqlite_py.k3s.machine_info:
+  register: dqlite_py_inspection
+
+- name: Inspect the servers that --limit excludes # noqa: run-once[task]
+  dqlite_py.k3s.machine_info:
+  delegate_to: "{{ item }}"
+  loop: "{{ groups.server | default([]) | reject('in', ansible_play_hosts_all) | list }}"
+  run_once: true
+  ignore_unreachable: true
+  register: dqlite_py_other_inspections
+
+- name: Decide what each machine needs # noqa: run-once[task]
+  dqlite_py.k3s.plan:
+    playbook: "{{ dqlite_py_playbook }}"
+    other_inspections: "{{ dqlite_py_other_inspections.results | default([]) }}"
+  run_once: true
+  register: dqlite_py_plan
+
+- name: Refuse to begin while a member is down # noqa: run-once[task]
+  dqlite_py.k3s.ok_to_stop:
+    allow_downtime: "{{ dqlite_py_may_stop_cluster }}"
+    timeout_s: "{{ dqlite_py_quorum_timeout_s }}"
+  delegate_to: "{{ dqlite_py_plan.contact }}"
+  run_once: true
+  when: dqlite_py_playbook != 'site' and ansible_play_hosts | intersect(groups.server) | length > 0

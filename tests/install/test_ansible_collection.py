@@ -1,0 +1,138 @@
+"""The decisions of the Ansible collection, and its style. No test here runs a playbook."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+import yaml
+
+from deploy.ansible.plugins.module_utils.flags import flag_changes
+from deploy.ansible.plugins.plugin_utils.planning import Host, Machine, Refused, Software, plan
+from dqlite_py.cli.installer.arguments import parse_set
+from dqlite_py.cli.installer.flags import name_of
+from dqlite_py.version import RELEASE
+from harness import REPOSITORY
+from tests.kit.requirements import require_module
+
+COLLECTION = REPOSITORY / "deploy/ansible"
+SOFTWARE = Software(package="/files/dqlite-py_0.6.0_amd64.deb", k3s_version="v1")
+MEMBER = Machine(
+    has_program=True, package_version="0.6.0", cluster_id="a", k3s_version="v1", k3s_sha256="1", has_k3s_data=True
+)
+
+
+def servers(*machines: Machine | None, software: Software = SOFTWARE) -> list[Host]:
+    return [Host(f"n{number}", True, True, machine, software) for number, machine in enumerate(machines, 1)]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_cluster_is_created_only_if_no_server_can_have_one(seed: int) -> None:
+    random, outcomes = Random(seed), set()
+    used = [MEMBER, replace(MEMBER, cluster_id=""), Machine(cluster_id="a", is_joining=True)]
+    for _ in range(500):
+        actual = [random.choice(used) if random.random() < 0.3 else Machine() for _ in range(random.randint(1, 4))]
+        seen = [None if random.random() < 0.2 else machine for machine in actual]
+        hosts = [replace(host, is_selected=random.random() < 0.7) for host in servers(*seen)]
+        by_name = {host.name: host for host in hosts}
+        may_create = all(machine == Machine() for machine in seen) and any(host.is_selected for host in hosts)
+        if may_create:
+            assert by_name[plan("site", hosts)["founder"]].is_selected
+        elif MEMBER in seen:
+            result = plan("site", hosts)
+            assert (result["founder"], by_name[result["contact"]].machine) == ("", MEMBER)
+        else:
+            with pytest.raises(Refused):
+                plan("site", hosts)
+        outcomes.add((may_create, MEMBER in seen))
+    assert len(outcomes) == 3
+
+
+def test_an_interrupted_creation_continues_on_the_same_server() -> None:
+    first, second = servers(Machine(), Machine(has_cluster_init=True))
+    assert plan("site", [first, second])["founder"] == "n2"
+    with pytest.raises(Refused, match="n2"):
+        plan("site", [first, replace(second, is_selected=False)])
+
+
+@pytest.mark.parametrize(
+    ("playbook", "hosts", "named"),
+    [
+        ("site", [*servers(Machine()), Host("a1", False, True, Machine(has_k3s_agent=True), SOFTWARE)], "a1"),
+        ("site", [*servers(MEMBER), Host("a1", False, True, Machine(has_k3s_server=True), SOFTWARE)], "a1"),
+        ("site", servers(MEMBER, replace(MEMBER, cluster_id="b")), "n2"),
+        ("site", servers(replace(MEMBER, k3s_version="v2"), Machine()), "k3s.upgrade"),
+        ("site", servers(Machine(), software=Software(k3s_version="v1")), "dqlite_py_package"),
+        ("site", servers(Machine(), software=Software(SOFTWARE.package)), "dqlite_py_k3s_version"),
+        ("upgrade", servers(MEMBER, software=Software("/latest.deb")), "latest.deb"),
+        ("upgrade", servers(MEMBER, software=Software("/dqlite-py_0.5.0_amd64.deb")), "0.5.0"),
+        ("reboot", servers(MEMBER, None), "n2"),
+    ],
+)
+def test_a_refusal_names_its_cause(playbook: str, hosts: list[Host], named: str) -> None:
+    with pytest.raises(Refused, match=named):
+        plan(playbook, hosts)
+
+
+@pytest.mark.parametrize("name", ["dqlite-py_0.7.0~dev0+g1_arm64.deb", "dqlite-py-0.7.0~dev0+g1-1.x86_64.rpm"])
+def test_only_an_upgrade_replaces_the_software_of_a_member(name: str) -> None:
+    current = replace(MEMBER, package_version="0.7.0~dev0+g1", k3s_version="v2")
+    hosts = servers(current, MEMBER, Machine(), software=Software(f"/files/{name}", "v2"))
+    for playbook, expected in (("site", ["n3"]), ("upgrade", ["n2"]), ("reboot", [])):
+        for need in ("needs_package", "needs_k3s"):
+            assert [host for host, needs in plan(playbook, hosts)["hosts"].items() if needs[need]] == expected
+
+
+def test_flags_converge_and_others_stay() -> None:
+    saved = ["--cluster-init", "--tls-san=a", "--log-level=debug", "--strict-reconfig-check"]
+    wanted = {"tls-san": ["a", "b"], "log-level": None, "strict-reconfig-check": True, "election-timeout": 5000}
+    request = parse_set(flag_changes(wanted, saved), {})
+    assert request.flags.words == ("--tls-san=a", "--tls-san=b", "--election-timeout=5000")
+    assert request.unset == ("log-level",)
+    kept = [word for word in saved if name_of(word) not in ("tls-san", "log-level")]
+    assert flag_changes(wanted, [*kept, *request.flags]) == []
+
+
+@pytest.mark.parametrize("name", ["cluster-init", "--cluster-init", "initial-cluster", "token", "instance"])
+def test_flags_cannot_select_another_cluster(name: str) -> None:
+    with pytest.raises(ValueError, match=name):
+        flag_changes({name: True}, [])
+
+
+def test_the_collection_has_the_version_and_the_variables_of_the_manual() -> None:
+    assert yaml.safe_load((COLLECTION / "galaxy.yml").read_text())["version"] == RELEASE.partition(".dev")[0]
+    defaults = yaml.safe_load((COLLECTION / "roles/dqlite_py/defaults/main.yml").read_text())
+    software = {f"dqlite_py_{name}" for name in vars(SOFTWARE) if name != "k3s_sha256"}
+    documented = re.findall(r"^\| `(dqlite_py_\w+)`", (REPOSITORY / "docs/ansible.md").read_text(), re.MULTILINE)
+    assert {*documented} == {*defaults, *software}
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(360)
+def test_ansible_lint_passes(tmp_path: Path) -> None:
+    require_module("ansiblelint")
+    installed = shutil.copytree(COLLECTION, tmp_path / "collections/ansible_collections/dqlite_py/k3s")
+    variables = {
+        "ANSIBLE_HOME": str(tmp_path),
+        "ANSIBLE_COLLECTIONS_PATH": str(tmp_path / "collections"),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    done = subprocess.run(
+        [sys.executable, "-m", "ansiblelint", "--offline", "--nocolor"],
+        cwd=installed,
+        env=os.environ | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Error loading plugin" not in done.stderr

@@ -1,0 +1,95 @@
+"""Real ansible-core sets up, extends, upgrades and reboots real k3s, without internet access."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.version import RELEASE
+from harness import released
+from harness.systemd.k3s import k3s_program
+from harness.systemd.machine import booted
+from tests.install.control_node import MANAGED_MACHINES, ControlNode
+from tests.install.k3s_cluster import Cluster
+from tests.install.k3s_objects import writing
+from tests.install.k3s_pods import assert_pods_start
+from tests.install.k3s_servers import K3S_NODES, copy_k3s, without_download
+from tests.install.packages import deb_of_checkout, deb_of_release
+from tests.install.services import TOKEN, assert_cluster_recovered
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.long,
+    pytest.mark.timeout(7200),  # k3s may have to be built
+    pytest.mark.requires(*K3S_NODES, *MANAGED_MACHINES),
+]
+
+NODES = ["n1", "n2", "n3", "n4"]
+
+
+def assert_refused_while_a_member_is_down(control: ControlNode, cluster: Cluster, playbook: str) -> None:
+    cluster.machines[2].check_output("systemctl stop dqlite-py")
+    errors = control.refusal(playbook)
+    assert "member n3" in errors
+    assert "unreachable" in errors
+    cluster.machines[2].check_output("systemctl start dqlite-py")
+
+
+def test_ansible_sets_up_reboots_and_extends_a_cluster(tmp_path: Path, may_build: bool) -> None:
+    k3s = k3s_program(build=may_build)
+    with booted(6, tmp_path) as (*servers, agent, later, own):
+        cluster = Cluster(servers, k3s, deb_of_checkout(), agents=[agent])
+        control = ControlNode(own, cluster.package, k3s)
+        control.inventory["server"]["vars"] = {"dqlite_py_k3s_config": {"secrets-encryption": True}}
+        for machine in (*servers, agent, later):
+            copy_k3s(machine, k3s)
+            machine.check_output("rm /usr/local/bin/k3s")  # the playbook provides it
+            control.manage(machine)
+        assert control.preview("site") == {*NODES}
+        assert control.run("site").changed == {*NODES}
+        cluster.verify()
+        control.assert_converged()
+        assert control.preview("site") == set()
+
+        assert_refused_while_a_member_is_down(control, cluster, "reboot")
+        assert control.preview("reboot") == {*NODES}
+        with writing(cluster.ledger, servers):
+            assert control.run("reboot").rebooted == NODES
+        cluster.verify()
+
+        control.set_group("server", [later, *servers])
+        assert control.run("site").changed == {later.name}
+        assert_cluster_recovered([*servers, later])
+        assert_pods_start([later, *servers, agent])
+        cluster.ledger.verify([later])
+
+
+def test_ansible_upgrades_the_previous_release_and_k3s(tmp_path: Path, may_build: bool) -> None:
+    k3s = k3s_program(build=may_build)
+    with booted(5, tmp_path) as (*servers, agent, own):
+        control = ControlNode(own, deb_of_checkout(), k3s)
+        with (control.folder / "k3s").open("ab") as binary:
+            binary.write(b"next")  # the tests build only one release of k3s
+        cluster = Cluster(servers, k3s, deb_of_release(released.PREVIOUS))
+        cluster.prepare(servers)
+        for machine in servers:
+            role = "--cluster-init" if machine is servers[0] else "--server https://10.0.0.1:2379"
+            machine.check_output(without_download(f"dqlite-py service install --k3s {role} {TOKEN}"))
+        cluster.add_agent(agent)
+        for machine in (*servers, agent):
+            control.manage(machine)
+        cluster.verify()
+        assert not any(version.startswith(RELEASE) for version in cluster.versions())
+
+        assert_refused_while_a_member_is_down(control, cluster, "upgrade")
+        assert control.preview("upgrade") == {*NODES}
+        with writing(cluster.ledger, servers):
+            assert control.run("upgrade").changed == {*NODES}
+        cluster.verify()
+        assert {version.partition("+")[0] for version in cluster.versions()} == {RELEASE}
+        for machine in (*servers, agent):
+            unit = "k3s-agent" if machine is agent else "k3s"
+            assert machine.check_output(f"tail -c 4 /proc/$(systemctl show --value -p MainPID {unit})/exe") == "next"
+        control.assert_converged("upgrade")
+        control.assert_converged("site")
