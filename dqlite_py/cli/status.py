@@ -64,6 +64,10 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
     """
     cluster = cluster or ok_to_stop
     first = with_local_causes(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
+    if cluster and not first.reports:
+        from dqlite_py.cli.known_members import with_known_members  # a running service does not need this module
+
+        first = with_known_members(first, tls)
     refresh = partial(refresh_survey, tls=tls, all_members=cluster)
     if ok_to_stop:
         return _report_obstacles(*_poll_until_stable(first, refresh, obstacles_to_stopping), output)
