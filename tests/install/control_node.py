@@ -34,6 +34,7 @@ MANAGED_MACHINES = (
 PAGE = DOCS / "ansible.md"
 PLAYBOOK_TIMEOUT_S = 2400.0
 _DIRECTORY = "/mnt"
+_PYTHON = "/opt/dqlite-py/bin/python -Xpycache_prefix=/var/cache/python"  # its packages are read-only
 _REBOOT_REQUEST = "run/reboot-request"
 _CONFIG = f"""\
 [defaults]
@@ -92,7 +93,7 @@ class ControlNode:
         machine.link_program()  # its Python has the packages of the tests
         for name in ("galaxy", "playbook"):
             command = machine.path / f"local/ansible-{name}"
-            command.write_text(f"#!/opt/dqlite-py/bin/python\nfrom ansible.cli.{name} import main\nmain()\n")
+            command.write_text(f"#!{_PYTHON}\nfrom ansible.cli.{name} import main\nmain()\n")
             command.chmod(0o755)
         machine.check_output(f"ssh-keygen -q -t ed25519 -N '' -f {_DIRECTORY}/key && {install.text.strip()} </dev/null")
 

@@ -87,6 +87,9 @@ def test_settings_change_on_one_machine_at_a_time_while_all_members_run(tmp_path
         control.variables["dqlite_py_flags"] = {"strict-reconfig-check": None}
         assert control.preview("site") == {"n1", "n2", "n3"}
         n3.check_output("systemctl stop dqlite-py")
+        status = n3.run("dqlite-py status --cluster")
+        print(status)
+        assert "leader" in status.stdout
         assert "n3 is unreachable" in control.refusal("site")
         control.run("site", "--limit n3")
         assert "--strict-reconfig-check=true" in flags(n1) - flags(n3)

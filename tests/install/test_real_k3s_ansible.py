@@ -10,13 +10,16 @@ from dqlite_py.version import RELEASE
 from harness import released
 from harness.systemd.k3s import k3s_program
 from harness.systemd.machine import booted
+from harness.systemd.networks import address_of
 from tests.install.control_node import MANAGED_MACHINES, ControlNode
 from tests.install.k3s_cluster import Cluster
+from tests.install.k3s_faults import VIRTUAL_IP
 from tests.install.k3s_objects import writing
 from tests.install.k3s_pods import assert_pods_start
 from tests.install.k3s_servers import K3S_NODES, copy_k3s, without_download
 from tests.install.packages import deb_of_checkout, deb_of_release
 from tests.install.services import TOKEN, assert_cluster_recovered
+from tests.kit.requirements import program
 
 pytestmark = [
     pytest.mark.process,
@@ -36,12 +39,14 @@ def assert_refused_while_a_member_is_down(control: ControlNode, cluster: Cluster
     cluster.machines[2].check_output("systemctl start dqlite-py")
 
 
+@pytest.mark.requires(program("keepalived", "keepalived", also_in=["/usr/sbin"]))
 def test_ansible_sets_up_reboots_and_extends_a_cluster(tmp_path: Path, may_build: bool) -> None:
     k3s = k3s_program(build=may_build)
     with booted(6, tmp_path) as (*servers, agent, later, own):
         cluster = Cluster(servers, k3s, deb_of_checkout(), agents=[agent])
         control = ControlNode(own, cluster.package, k3s)
-        control.inventory["server"]["vars"] = {"dqlite_py_k3s_config": {"secrets-encryption": True}}
+        control.variables["dqlite_py_virtual_ip"] = VIRTUAL_IP
+        control.inventory["server"]["hosts"]["n1"]["dqlite_py_k3s_config"] = {"secrets-encryption": True}  # inherited
         for machine in (*servers, agent, later):
             copy_k3s(machine, k3s)
             machine.check_output("rm /usr/local/bin/k3s")  # the playbook provides it
@@ -49,6 +54,7 @@ def test_ansible_sets_up_reboots_and_extends_a_cluster(tmp_path: Path, may_build
         assert control.preview("site") == {*NODES}
         assert control.run("site").changed == {*NODES}
         cluster.verify()
+        assert VIRTUAL_IP in agent.check_output("grep K3S_URL /etc/systemd/system/k3s-agent.service.env")
         control.assert_converged()
         assert control.preview("site") == set()
 
@@ -58,7 +64,8 @@ def test_ansible_sets_up_reboots_and_extends_a_cluster(tmp_path: Path, may_build
             assert control.run("reboot").rebooted == NODES
         cluster.verify()
 
-        control.set_group("server", [later, *servers])
+        group = control.inventory["server"]
+        group["hosts"] = {later.name: {"ansible_host": address_of(later)}, **group["hosts"]}
         assert control.run("site").changed == {later.name}
         assert_cluster_recovered([*servers, later])
         assert_pods_start([later, *servers, agent])
