@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -156,21 +157,26 @@ class ControlNode:
 
     def preview(self, playbook: str, options: str = "--check") -> set[str]:
         """Run a playbook that must succeed without any effect, and return the hosts for which it reports changes."""
-        before = self._state()
-        run = self.run(playbook, options)
-        assert self._state() == before
+        with self._unchanged():
+            run = self.run(playbook, options)
         return run.changed
 
     def assert_converged(self, playbook: str = "site") -> None:
-        assert self.preview(playbook, "") == set()
+        assert self.preview(playbook, "") == set(), f"see {self.folder / 'output'}"
 
     def refusal(self, playbook: str, options: str = "") -> str:
         """Run a playbook that must fail without any effect, and return its errors."""
-        before = self._state()
-        run = self.attempt(playbook, f"-e dqlite_py_quorum_timeout_s=1 {options}")
+        with self._unchanged():
+            run = self.attempt(playbook, f"-e dqlite_py_quorum_timeout_s=1 {options}")
         assert (bool(run.code), run.changed, run.rebooted) == (True, set(), [])
-        assert self._state() == before
         return run.errors
+
+    @contextmanager
+    def _unchanged(self) -> Iterator[None]:
+        before = self._state()
+        yield
+        differences = {*before} ^ {*self._state()}
+        assert not differences, sorted(differences)
 
     def _state(self) -> list[str]:
         """Return the start of each unit, and the checksums of the settings and programs."""
@@ -187,7 +193,8 @@ class ControlNode:
         logs = [self.folder / "output", self.folder / "ansible.log"]
         logs += (log for root in roots for log in (root / "var/log").rglob("*") if log.is_file())
         assert any(b"machine_info" in log.read_bytes() for log in logs if log.name == "messages")
-        assert [log for log in logs for secret in secrets if secret.encode() in log.read_bytes()] == []
+        leaks = [log for log in logs for secret in secrets if secret.encode() in log.read_bytes()]
+        assert not leaks, leaks
 
 
 def _reboot(machine: SystemdMachine) -> None:

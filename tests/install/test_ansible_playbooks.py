@@ -37,6 +37,7 @@ def prepare(control: ControlNode, machine: SystemdMachine) -> None:
 def managed(folder: Path, servers: int, agents: int = 0) -> Iterator[tuple[ControlNode, list[SystemdMachine]]]:
     with booted(servers + agents + 1, folder) as (*machines, own):
         control = ControlNode(own, deb_of_checkout(), STAND_IN)
+        del control.variables["dqlite_py_k3s_images"]
         control.set_group("server", machines[:servers])
         control.set_group("agent", machines[servers:])
         for machine in machines:
@@ -88,7 +89,6 @@ def test_settings_change_on_one_machine_at_a_time_while_all_members_run(tmp_path
         assert control.preview("site") == {"n1", "n2", "n3"}
         n3.check_output("systemctl stop dqlite-py")
         status = n3.run("dqlite-py status --cluster")
-        print(status)
         assert "leader" in status.stdout
         assert "n3 is unreachable" in control.refusal("site")
         control.run("site", "--limit n3")
