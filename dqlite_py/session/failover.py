@@ -15,14 +15,15 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.pb import rpc_pb2, sql_pb2
+from dqlite_py.pb import sql_pb2
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session import exceptions, forks
+from dqlite_py.session.logins import log_in
 from dqlite_py.session.server_errors import describe_failure, describe_failures, too_large_error
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.transport import (
-    AUTHENTICATE_RPC,
     STATEMENT_METHODS,
+    TRANSIENT_CODES,
     CallFailed,
     CallMetadata,
     CallStream,
@@ -38,8 +39,6 @@ FindRefusal = Callable[[Any], sql_pb2.StatementError | None]
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
 CONNECT_WARNING_AFTER_S = 1.0
-# gRPC codes that may be caused by one server or the network, so that a retry can succeed.
-TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
 LOGIN_REASONS = {Reason.LOGIN_EXPIRED, Reason.LOGIN_REQUIRED}
 EARLIER_ATTEMPT_MESSAGE = "an earlier attempt got no response, and the retry was rejected"
 
@@ -93,8 +92,7 @@ class FailoverClient:
         self._timeout_s = settings.timeout_s
         self._addresses = list(settings.addresses)
         self._dial = dial
-        self._login = (settings.user, settings.password) if settings.user else None
-        self._must_log_in = self._login is not None  # before the next call
+        self._must_log_in = bool(settings.user)  # before the next call
         self._metadata: CallMetadata = ()  # holds the auth token after the login
         self._transports: dict[str, Transport] = {}
         self._closed = False
@@ -223,14 +221,14 @@ class FailoverClient:
             try:
                 transport = self._transports.get(self._addresses[0]) or self._connect()
                 left_s = max(deadline_s - time.monotonic(), 0.001)
-                if self._login is not None and self._must_log_in:
-                    await self._log_in(transport, self._login, left_s)
+                if self._must_log_in:
+                    self._metadata, self._must_log_in = await log_in(self._settings, transport, left_s), False
                 response = await call(transport, self._metadata, left_s)
                 if may_have_run:
                     _require_accepted_retry(refusal(response))
                 return response
             except CallFailed as failure:
-                if failure.reason in LOGIN_REASONS and self._login and not logged_in_again:
+                if failure.reason in LOGIN_REASONS and self._settings.user and not logged_in_again:
                     logged_in_again, self._must_log_in, self._metadata = True, True, ()
                     continue
                 is_transient = failure.code in TRANSIENT_CODES or failure.was_not_executed
@@ -286,16 +284,6 @@ class FailoverClient:
             raise CallFailed("CANCELLED", "the connection is closed")
         transport = self._transports[self._addresses[0]] = self._dial(self._addresses[0])
         return transport
-
-    async def _log_in(self, transport: Transport, login: tuple[str, str], left_s: float) -> None:
-        request = rpc_pb2.AuthenticateRequest(name=login[0], password=login[1])
-        try:
-            response = await transport.call_unary(AUTHENTICATE_RPC, request, (), left_s)
-            self._metadata = (("token", response.token),)
-        except CallFailed as failure:
-            if failure.reason != Reason.AUTH_DISABLED:
-                raise
-        self._must_log_in = False
 
 
 def _to_driver_error(

@@ -16,12 +16,11 @@ from typing import Any, Final
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import (
-    TRANSIENT_CODES,
     FailoverClient,
     Idempotency,
 )
 from dqlite_py.session.server_errors import describe_failure
-from dqlite_py.session.transport import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
+from dqlite_py.session.transport import TRANSIENT_CODES, CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 
 Request = sql_pb2.RestoreRequest
 RestoreSource = sqlite3.Connection | str | os.PathLike[str]
