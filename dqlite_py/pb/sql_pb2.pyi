@@ -259,6 +259,8 @@ class Connection(_message.Message):
     QUALIFY_COLUMNS_FIELD_NUMBER: _builtins.int
     OWN_VERSIONS_FIELD_NUMBER: _builtins.int
     BUSY_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    HAS_READ_DEFAULT_KEYS_FIELD_NUMBER: _builtins.int
+    LIMITS_EACH_STATEMENT_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
     """The PRAGMAs of these names. If foreign_keys is unset, foreign keys are enforced in databases
     that were created by a version that always enforced them.
@@ -284,6 +286,14 @@ class Connection(_message.Message):
     attempt. That says nothing about an earlier attempt under the same idempotency key. If the field
     is unset, `anew` is set or the leader is older, the wait ends with UNAVAILABLE instead.
     """
+    has_read_default_keys: _builtins.bool
+    """The program has read the default of foreign_keys. If that is on, turning them on may only restore
+    it, so DROP TABLE ignores them, as if foreign_keys were unset. Servers before 0.6.0 ignore this field.
+    """
+    limits_each_statement: _builtins.bool
+    """The time limit of Execute applies to each statement, as in Transact. Servers before 0.6.0 apply it
+    to all statements together.
+    """
     def __init__(
         self,
         *,
@@ -297,10 +307,12 @@ class Connection(_message.Message):
         qualify_columns: _builtins.bool = ...,
         own_versions: _builtins.int = ...,
         busy_timeout_ms: _builtins.int | None = ...,
+        has_read_default_keys: _builtins.bool = ...,
+        limits_each_statement: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "foreign_keys", b"foreign_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "changes", b"changes", "foreign_keys", b"foreign_keys", "has_read_default_keys", b"has_read_default_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "limits_each_statement", b"limits_each_statement", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__busy_timeout_ms: _TypeAlias = _typing.Literal["busy_timeout_ms"]  # noqa: Y015
     _WhichOneofArgType__busy_timeout_ms: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms"]  # noqa: Y015
@@ -852,12 +864,17 @@ class Function(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     ARGUMENT_COUNT_FIELD_NUMBER: _builtins.int
     DETERMINISTIC_FIELD_NUMBER: _builtins.int
+    IS_CASE_SENSITIVE_LIKE_FIELD_NUMBER: _builtins.int
     kind: Global___Function.Kind.ValueType
     name: _builtins.str
     argument_count: _builtins.int
     """-1 means any number."""
     deterministic: _builtins.bool
     """The server may reuse a result for the same arguments, and an index may use the function."""
+    is_case_sensitive_like: _builtins.bool
+    """The function is SQLite's like() under PRAGMA case_sensitive_like, which the server may compute
+    itself. Servers before 0.6.0 call the client.
+    """
     def __init__(
         self,
         *,
@@ -865,10 +882,11 @@ class Function(_message.Message):
         name: _builtins.str = ...,
         argument_count: _builtins.int = ...,
         deterministic: _builtins.bool = ...,
+        is_case_sensitive_like: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument_count", b"argument_count", "deterministic", b"deterministic", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument_count", b"argument_count", "deterministic", b"deterministic", "is_case_sensitive_like", b"is_case_sensitive_like", "kind", b"kind", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
