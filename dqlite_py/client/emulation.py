@@ -109,6 +109,11 @@ class Sqlite3Emulation:
         if not analysis.is_single:
             session.require_open()
             require_single_statement(analysis)
+        if analysis.is_query and analysis.mentions_pragma:
+            if analysis.pragma is not None and analysis.pragma.sets_like:
+                return self._set_like(analysis, is_case_sensitive=analysis.pragma.is_on)
+            if not session.session_state.state.HasField("foreign_keys"):
+                session.session_state.record_query_of_defaults(analysis)
         if self.trace is None and not session.functions.is_needed and analysis.verb not in _ENDING_VERBS:
             return await session.execute(sql, values, consistency, begin)
         session.require_open()
@@ -121,6 +126,17 @@ class Sqlite3Emulation:
         if self.trace is None:
             return await self._calling_functions(session.execute(sql, values, consistency, begin))
         return await self._run(analysis, [encode_statement(analysis, values)], consistency, begin)
+
+    def _set_like(self, analysis: Analysis, *, is_case_sensitive: bool) -> ResultSet:
+        """Run ``PRAGMA case_sensitive_like``, which needs no server."""
+        functions = self.session.functions
+        self.session.require_usable()
+        functions.require_short(analysis.sql)
+        if functions.authorize_emulated(analysis):
+            if self.trace is not None:
+                self.trace(analysis.sql)
+            functions.set_like(is_case_sensitive=is_case_sensitive)
+        return ResultSet()
 
     async def _end_transaction(self, analysis: Analysis) -> None:
         """Run a COMMIT or ROLLBACK statement. Unlike in SQLite, it succeeds outside a transaction."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
-from dqlite_py.session.function_calls import CallEvaluator, Implementation, run_authorizer
+from dqlite_py.session.function_calls import CallEvaluator, Implementation, case_sensitive_like, run_authorizer
 from dqlite_py.sqltext.callees import IRREPLACEABLE, Callee
 
 MAX_FUNCTIONS: Final = 500  # of one connection
@@ -59,7 +59,7 @@ class ConnectionFunctions:
         if inspect.iscoroutinefunction(target):
             raise TypeError(f"cannot create the {what} {name}: it must be a plain function, not a coroutine function")
         key = Callee(what, sqltext.fold_case(name)), index(argument_count)
-        is_full = len(self.registered) == MAX_FUNCTIONS and target is not None and key not in self.registered
+        is_full = len(self.registered) >= MAX_FUNCTIONS and target is not None and key not in self.registered
         if len(name.encode()) > MAX_NAME_BYTES or not -1 <= argument_count <= MAX_ARGUMENTS or is_full:
             error = exceptions.ProgrammingError if kind == sql_pb2.Function.WINDOW else exceptions.OperationalError
             raise error(
@@ -75,6 +75,17 @@ class ConnectionFunctions:
             raise exceptions.NotSupportedError(
                 f"cannot replace the {what} {name}, which servers need: use another name"
             )
+        self._on_change()
+
+    def set_like(self, *, is_case_sensitive: bool) -> None:
+        """Apply ``PRAGMA case_sensitive_like``. As in SQLite, it replaces like() by a non-deterministic function."""
+        for argument_count in (2, 3):
+            key = Callee("function", "like"), argument_count
+            if is_case_sensitive:
+                message = sql_pb2.Function(name="like", argument_count=argument_count, is_case_sensitive_like=True)
+                self.registered[key] = Implementation(message, case_sensitive_like)
+            elif key in self.registered and self.registered[key].message.is_case_sensitive_like:
+                del self.registered[key]
         self._on_change()
 
     def set_authorizer(self, authorizer: Callable[..., Any] | None) -> None:

@@ -29,8 +29,8 @@ _SCHEMA_FACTS = """SELECT foreign_keys,
     EXISTS (SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k
         WHERE t.type = 'table' AND k."table" = t.name COLLATE NOCASE),
     EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'trigger'),
-    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%deferred%'),
-    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%changes%(%')
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE lower(sql) LIKE '%deferred%'),
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE lower(sql) LIKE '%changes%(%')
     FROM pragma_foreign_keys"""
 
 

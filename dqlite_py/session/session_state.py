@@ -101,6 +101,23 @@ class SessionState:
             self._changed = True
         return ResultSet()
 
+    def record_query_of_defaults(self, analysis: Analysis) -> None:
+        """Record a query of a program that has not set ``foreign_keys``, and may be reading their default.
+
+        A migration tool reads the setting to restore it later. Where the default is on, that is no request
+        for the ON DELETE actions of DROP TABLE.
+        """
+        if (pragma := analysis.pragma) is None:
+            is_read = "pragma_foreign_keys" in analysis.sql.lower()
+        else:
+            is_read = pragma.name == "foreign_keys" and pragma.value is None
+        self.state.has_read_default_keys |= is_read
+
+    @property
+    def has_chosen_foreign_keys(self) -> bool:
+        """Whether a pragma has set ``foreign_keys`` to a value that cannot be the restored default of Hrana."""
+        return self.has_foreign_keys_pragma and not (self.state.foreign_keys and self.state.has_read_default_keys)
+
     def run_deferral(self, pragma: Pragma) -> ResultSet:
         """Set or read ``defer_foreign_keys`` while no transaction is open on the leader."""
         if pragma.value is None:

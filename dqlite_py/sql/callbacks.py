@@ -206,7 +206,8 @@ class CallingStatement(Generic[T]):
 def decode_registrations(callbacks: pb.Callbacks) -> list[Registration]:
     """Return a client's registrations, whose kinds must be known."""
     return [
-        Registration(Kind(one.kind), one.name, one.argument_count, one.deterministic) for one in callbacks.functions
+        Registration(Kind(one.kind), one.name, one.argument_count, one.deterministic, one.is_case_sensitive_like)
+        for one in callbacks.functions
     ]
 
 

@@ -45,15 +45,20 @@ class Pragma(NamedTuple):
     def is_ignored(self) -> bool:
         """Whether servers accept the pragma, although they keep another value."""
         in_effect = IGNORED_PRAGMAS.get(self.name, REPORTING_PRAGMAS.get(self.name))
-        if in_effect is None or self.value is None or not self.is_on_main:
+        if in_effect is None or self.value is None or self.schema not in {None, "main", "temp"}:
             return False
         value = fold_case(self.value)
-        return _BOOLEAN_WORDS.get(value, value) not in in_effect
+        return self.schema == "temp" or _BOOLEAN_WORDS.get(value, value) not in in_effect
 
     @property
     def is_deferral(self) -> bool:
         """Whether the pragma sets or reads ``defer_foreign_keys``."""
         return self.name == "defer_foreign_keys" and self.schema in {None, "main", "temp"}
+
+    @property
+    def sets_like(self) -> bool:
+        """Whether the pragma sets ``case_sensitive_like``."""
+        return self.name == "case_sensitive_like" and self.value is not None and self.schema in {None, "main", "temp"}
 
     @property
     def announces_writes(self) -> bool:

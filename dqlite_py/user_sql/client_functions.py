@@ -29,6 +29,7 @@ from dqlite_py.sqltext import callees
 from dqlite_py.sqltext.callees import Callee
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import Authorizer
+from dqlite_py.user_sql.like import define_like
 from dqlite_py.user_sql.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
 from dqlite_py.vfs.checksums import DamagedPageError
 
@@ -68,6 +69,9 @@ class Method(IntEnum):
     FINALIZE = 4
 
 
+_LIKE_SIGNATURES: Final = ((Kind.SCALAR, "like", 2), (Kind.SCALAR, "like", 3))
+
+
 class Registration(NamedTuple):
     """One function or collation of a client."""
 
@@ -75,6 +79,7 @@ class Registration(NamedTuple):
     name: str
     argument_count: int  # -1 for any number
     is_deterministic: bool
+    is_case_sensitive_like: bool = False  # the server computes it
 
     @property
     def callee(self) -> Callee:
@@ -303,8 +308,9 @@ class ClientFunctions:
             for registration in sorted(indexes, key=lambda registration: registration.argument_count):
                 self._define(registration)
             self._connection.authorizer = self._authorizer  # this makes SQLite recompile cached statements
-            if any(registration.kind is Kind.COLLATION for registration in added):
-                # SQLite remembers that it could not use an index for lack of its collation.
+            if any(one.kind is Kind.COLLATION or one.is_case_sensitive_like for one in added):
+                # SQLite remembers that it could not use an index for lack of its collation. And only while it
+                # loads the schema does it refuse an index that a case-sensitive LIKE would make inconsistent.
                 self._connection.execute("PRAGMA writable_schema=RESET")
             self._indexes = indexes
             self._restrict_functions()
@@ -318,6 +324,8 @@ class ClientFunctions:
 
     def _remove(self, registration: Registration) -> None:
         """Remove a registration. The server's own statements may still need a replaced built-in."""
+        if registration.is_case_sensitive_like:
+            define_like(self._connection, registration.argument_count)
         if registration.callee in self._server_callees:
             return  # ``_call`` refuses it to users
         if registration.kind is Kind.AUTHORIZER:
@@ -331,6 +339,9 @@ class ClientFunctions:
         connection, name, callee = self._connection, registration.name, registration.callee
         if registration.kind is Kind.AUTHORIZER:
             return  # the server's authorizer calls it
+        if registration.is_case_sensitive_like:
+            define_like(connection, registration.argument_count, lambda: self._authorizer.enabled)
+            return
         if callee in self._server_callees or (callee.kind == "function" and is_built_in(callee.name)):
             self._replaced.add(callee)
         if registration.kind is Kind.COLLATION:
@@ -431,6 +442,8 @@ def _require_valid(registration: Registration) -> None:
         reason = f"a name has at most {MAX_NAME_BYTES} bytes and no null character"
     elif not -1 <= registration.argument_count <= MAX_ARGUMENTS:
         reason = f"the number of arguments must be -1 to {MAX_ARGUMENTS}"
+    elif registration.is_case_sensitive_like and registration[:3] not in _LIKE_SIGNATURES:
+        reason = "only the scalar function like, with 2 or 3 arguments, can be the case-sensitive LIKE"
     elif callee in callees.IRREPLACEABLE or callee.name.startswith(SERVER_TABLE_PREFIX):
         reason = "the name is reserved for the server"
     else:

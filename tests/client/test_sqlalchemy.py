@@ -196,8 +196,8 @@ def test_a_url_with_the_sqlite_scheme_works(shared_cluster, database_name: str) 
         connection.create_aggregate("percentile", 2, object)
 
     with engine.connect() as connection:
-        connection.execute(text("PRAGMA case_sensitive_like = true;"))  # without effect
-        assert connection.scalar(text("SELECT 'ann' LIKE 'A%'")) == 1
+        connection.execute(text("PRAGMA case_sensitive_like = true;"))
+        assert connection.scalar(text("SELECT 'ann' LIKE 'A%'")) == 0
         assert connection.scalar(text("SELECT 'case_sensitive_like'")) == "case_sensitive_like"
     engine.dispose()
 

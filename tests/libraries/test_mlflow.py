@@ -45,4 +45,4 @@ def test_runs_are_logged_and_found(url: str, kill_leader: Callable[[], None], tm
         assert program.stdout.readline() == "logged\n"
         kill_leader()
         said = program.stdout.read().splitlines()
-    assert said == ["logged"] * (STEPS - 1) + [str([*range(1, STEPS + 1)]), "1", "1", "1"]
+    assert said == ["logged"] * (STEPS - 1) + [str([*range(1, STEPS + 1)]), "1", "0", "1"]

@@ -29,7 +29,6 @@ class DqliteDialect(SQLiteDialect):
     """
 
     driver = "dqlite"
-    tolerated_pragmas: frozenset[str] = frozenset()  # see ``Policy``
     supports_statement_cache = True
     returns_native_bytes = True
     supports_server_side_cursors = False
@@ -73,8 +72,6 @@ class DqliteDialect(SQLiteDialect):
 
         def configure(dbapi_connection: Any) -> None:
             dbapi_connection.emulation.commits_on_release = False
-            session = dbapi_connection.session
-            session.policy = session.policy._replace(tolerated_pragmas=self.tolerated_pragmas)
 
         return configure
 
@@ -150,5 +147,3 @@ class SqliteNamedDialect(DqliteDialect):
     """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite"."""
 
     supports_statement_cache = True
-    # MLflow sets it. On a shared connection, it would make SQLite refuse LIKE in all indexes and generated columns.
-    tolerated_pragmas = frozenset(("case_sensitive_like",))
