@@ -31,8 +31,10 @@ class SqlWriteIntent:
 
     def __init__(self, quota_bytes: int) -> None:
         self.set_quota(quota_bytes)
-        # Like ``_has_added`` and ``_may_add``, but for one request of a batch, and regardless of triggers.
-        self._request_has_added = self._request_may_add = False
+        # These describe one request of a batch:
+        self._has_other_writes = False  # than deletions
+        self._grown_by_deletions_bytes: int | None = None  # without the current series; None before the first
+        self._series_start_bytes: int | None = None  # the size before the current series of deletions
         self._deletion_growth_bytes = 0  # what the deletions of this transaction may add
         self.is_subject_to_budget = True
         self._has_added = False  # an earlier statement of the transaction may have added data
@@ -51,17 +53,26 @@ class SqlWriteIntent:
     def reset(self) -> None:
         """Forget the previous transaction."""
         self.is_subject_to_budget = True
-        self._has_added = self._may_add = self._request_has_added = self._request_may_add = False
+        self._has_added = self._may_add = self._has_other_writes = False
+        self._grown_by_deletions_bytes = self._series_start_bytes = None
         self._statements, self._deletion_growth_bytes = None, 0
 
     @property
     def deletion_limit_bytes(self) -> int:
-        """The size up to which the current request may enlarge the database because it only deletes; else 0.
+        """The size up to which the deletions of the current request may enlarge the database; 0 if it has none.
 
         A full-text index records deletions in new pages, and a trigger can write anything. The limit is twice
         the quota, or twice the size that the first DELETE found, so further deletions do not raise it.
         """
-        return 0 if self._request_has_added or self._request_may_add else self._deletion_limit_bytes
+        return 0 if self._grown_by_deletions_bytes is None else self._deletion_limit_bytes
+
+    def charged_bytes(self, session: SqlConnection, growth_bytes: int) -> int:
+        """Return how much of a finished request's growth, which excludes the change log, is not due to deletions."""
+        if not self._has_other_writes:
+            return 0
+        if self._series_start_bytes is not None:
+            self._end_series(session, self._series_start_bytes)
+        return growth_bytes - max(0, self._grown_by_deletions_bytes or 0)
 
     @property
     def only_deletes(self) -> bool:
@@ -82,7 +93,8 @@ class SqlWriteIntent:
 
     def begin_request(self, session: SqlConnection) -> int:
         """Begin the next request of a batch. Return the size of the database if it has a quota, or else 0."""
-        self._request_has_added = self._request_may_add = False
+        self._has_other_writes = False
+        self._grown_by_deletions_bytes = self._series_start_bytes = None
         return self.quota_bytes and self.database_size_bytes(session)
 
     def database_size_bytes(self, session: SqlConnection) -> int:
@@ -100,18 +112,40 @@ class SqlWriteIntent:
         anything.
         """
         self._has_added |= self._may_add
-        self._request_has_added |= self._request_may_add
         if self.quota_bytes and self._statements is None:
             self._stored_bytes = idempotency.idempotency_table_bytes(session)
         self._statements = statements
         analysis = analyze(sql)
         frees_pages = analysis.pragma is not None and analysis.pragma.name == "incremental_vacuum"
         self._may_add = not (frees_pages or analysis.first_word in _ADD_NOTHING or analysis.verb == "SELECT")
-        self._request_may_add = self._may_add and analysis.verb != "DELETE"
         if self.quota_bytes and analysis.verb in {"DELETE", "DROP"}:
             self._allow_deletion_growth(session)
+            self._begin_series(session)
+        elif analysis.first_word == "ROLLBACK" and self._grown_by_deletions_bytes is not None:
+            self._begin_series(session)  # it may undo their growth, which other statements must not inherit
+        elif self._may_add:
+            self._has_other_writes = True
+            if self._series_start_bytes is not None:
+                self._end_series(session, self._series_start_bytes)
         if analysis.first_word == "DELETE" and not self._has_added:
             self._may_add = self._schema_has_delete_trigger(session)
+
+    def _begin_series(self, session: SqlConnection) -> None:
+        if self._series_start_bytes is None:
+            self._series_start_bytes = self._size_without_feed_bytes(session)
+            self._grown_by_deletions_bytes = self._grown_by_deletions_bytes or 0
+
+    def _end_series(self, session: SqlConnection, start_bytes: int) -> None:
+        grown_bytes = self._size_without_feed_bytes(session) - start_bytes
+        self._grown_by_deletions_bytes = (self._grown_by_deletions_bytes or 0) + grown_bytes
+        self._series_start_bytes = None
+
+    def _size_without_feed_bytes(self, session: SqlConnection) -> int:
+        """Return the size after all writes so far, less the change log's growth. Only differences are meaningful."""
+        assert self._statements is not None
+        if self._has_other_writes:
+            self._statements.store_buffered_writes()
+        return self.database_size_bytes(session) - self._statements.total_change_log_growth_bytes
 
     def _allow_deletion_growth(self, session: SqlConnection) -> None:
         if not self._deletion_limit_bytes:
@@ -122,7 +156,6 @@ class SqlWriteIntent:
     def after_statement(self, *, writes: bool) -> None:
         """Record that the statement has succeeded. ``writes`` is false if it was a query."""
         self._may_add &= writes
-        self._request_may_add &= writes
 
     def _schema_has_delete_trigger(self, session: SqlConnection) -> bool:
         token = special_schema_hash(session)

@@ -123,6 +123,10 @@ class CpuDeadline:
         self._clock_id = time.pthread_getcpuclockid(threading.get_ident())
         self.thread = threading.current_thread()
 
+    def renew(self) -> None:
+        """Grant the whole limit again, for the next statement on the same thread."""
+        self._ends_s = None
+
     def is_expired(self) -> bool:
         """Return whether the statements have used up their CPU time or have been cancelled."""
         if self._has_ended():

@@ -277,6 +277,8 @@ class SqlMachine:
         results = response.results
         try:
             for statement in request.statements:
+                if results and request.connection.limits_each_statement:
+                    cpu_deadline.renew()
                 intent.before_statement(session, statements, statement.sql)
                 try:
                     result, encoded = encoder.run(statements, statement)
@@ -440,7 +442,7 @@ def enforce_quota(
     The quota is relaxed if only the change log (the table behind change feeds) has grown. The
     database may then exceed it by FEED_ALLOWANCE_BYTES. If the transaction also only deletes,
     any excess is allowed, so that a full database can be emptied. Other growth that deletions cause
-    is bounded by ``intent``.
+    is bounded by ``intent``, and the transaction's other statements are charged only for their own growth.
     """
     quota_bytes = intent.quota_bytes
     if not quota_bytes or (after_bytes := intent.database_size_bytes(session)) <= max(quota_bytes, before_bytes):
@@ -451,7 +453,9 @@ def enforce_quota(
     # The command line of 0.2.0 matches "the database may have" to add its advice.
     limit = f"quota exceeded: the database may have at most {quota_bytes} bytes"
     if quota_bytes + excess_bytes <= intent.deletion_limit_bytes:
-        return
+        charged_bytes = intent.charged_bytes(session, after_bytes - before_bytes - feed_growth_bytes)
+        if charged_bytes <= 0 or excess_bytes <= after_bytes - before_bytes - charged_bytes:
+            return  # only the deletions have taken the database beyond its quota, or further beyond it
     if after_bytes > before_bytes + feed_growth_bytes:
         raise whole_request_error(SQLITE_FULL, limit)
     if excess_bytes > FEED_ALLOWANCE_BYTES and not intent.only_deletes:

@@ -7,7 +7,7 @@ temporary objects only on a connection that belongs to one client.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any, Final, Protocol
@@ -18,7 +18,7 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.writers import is_private
 from dqlite_py.sqltext.pragmas import IGNORED_PRAGMAS, REPORTING_PRAGMAS
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX, is_server_object
-from dqlite_py.user_sql import django_functions
+from dqlite_py.user_sql import django_functions, optimize
 from dqlite_py.user_sql.change_log import RETENTION_QUERY, ChangeLog
 from dqlite_py.user_sql.connection_limits import MAX_VALUE_BYTES, ConnectionLimits
 from dqlite_py.user_sql.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
@@ -104,7 +104,6 @@ _READABLE_PRAGMAS: Final = frozenset(
         "pragma_list", "query_only", "schema_version", "temp_store_directory",
     )
 )  # fmt: skip
-_OPTIMIZE_DEFAULT, _OPTIMIZE_ALL_TABLES = 0xFFFE, 0x10000
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
     "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
@@ -124,13 +123,13 @@ def rewrite_for_replication(sql: str) -> str:
     if analysis.first_word == "VACUUM" and tuple(map(sqltext.unquote, analysis.words[1:])) in {(), ("main",)}:
         return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
     pragma = analysis.pragma
+    if pragma is not None and pragma.schema == "temp" and pragma.value is not None and pragma.name in REPORTING_PRAGMAS:
+        return f"PRAGMA temp.{pragma.name}"
     if pragma is None or not pragma.is_on_main:
         return hide_server_tables(sql)
     name = pragma.name
-    if name == "optimize":  # by default it considers the tables that this connection has queried, which readers do
-        return (
-            f"PRAGMA optimize({(_OPTIMIZE_DEFAULT if pragma.value is None else pragma.integer) | _OPTIMIZE_ALL_TABLES})"
-        )
+    if (mask := optimize.mask_of(pragma)) is not None:
+        return f"PRAGMA optimize({mask | optimize.ALL_TABLES_FLAG})"
     if pragma.value is None or name == "wal_checkpoint":
         return _PRAGMA_SUBSTITUTES.get(name, sql)
     if name in REPORTING_PRAGMAS:
@@ -244,6 +243,7 @@ class Authorizer:
         self.extensions = ExtensionGuard(connection)
         self.limits = ConnectionLimits(connection)
         self.enabled = False
+        self.unanalyzed_tables: Collection[str] = ()  # the running PRAGMA optimize skips them
         self.has_analyzed = False  # SQLite has compiled the analysis of a user's table since this was cleared
         # Whether views and triggers may use what a statement may use, and the connection's current setting.
         self.may_trust_schema = self.trusts_schema = False
@@ -275,7 +275,7 @@ class Authorizer:
 
     def end(self) -> None:
         """Disable authorization after a user's statement has ended."""
-        self.enabled, self.should_stop = False, bool
+        self.enabled, self.should_stop, self.unanalyzed_tables = False, bool, ()
         self.state.use_saved_changes_count()
         if self.client_functions is not None:
             self.client_functions.restore_limits()
@@ -504,7 +504,8 @@ class Authorizer:
             return apsw.SQLITE_OK
         self.call_count += 1
         if operation == apsw.SQLITE_ANALYZE:
-            if is_server_object(first or ""):  # the statistics would show the table, and samples of its rows
+            # The statistics of a server's table would show that table, and samples of its rows.
+            if is_server_object(first or "") or first in self.unanalyzed_tables:
                 return apsw.SQLITE_IGNORE
             self.has_analyzed = True
         is_ignored = operation == apsw.SQLITE_PRAGMA and self._is_ignored(first or "", second, database)
@@ -523,6 +524,8 @@ class Authorizer:
     def _is_ignored(self, name: str, value: str | None, database: str | None) -> bool:
         """Return whether a pragma succeeds without effect. A legacy client always has foreign keys enforced."""
         pragma = sqltext.Pragma(database, sqltext.fold_case(name), value)
+        if value is not None and database == "temp":
+            return pragma.name in IGNORED_PRAGMAS
         if value is None or not pragma.is_on_main:
             return pragma.is_on_main and pragma.name == "shrink_memory"
         if pragma.name == "foreign_keys":
@@ -651,7 +654,7 @@ def _explain_pragma_denial(name: str, argument: str) -> str:
         return "the path of the database file is not available; the only schema is main"
     if name == "change_log":  # when it only reads, it was replaced too
         return "PRAGMA change_log=... must be the only statement of its request, outside a transaction"
-    if name in _CONNECTION_PRAGMAS:
+    if name in _CONNECTION_PRAGMAS or name == "case_sensitive_like":
         over_http = f", or add `{name}={argument.lower()}` to the HTTP URL" if name == _CONNECTION_PRAGMAS[0] else ""
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":

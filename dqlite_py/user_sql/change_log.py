@@ -150,6 +150,7 @@ class ChangeLog:
         self._statement_start = 0  # number of pending changes when the current statement began
         self._size_bytes = 0
         self.grown_bytes = 0  # how much the log has enlarged the database in this transaction
+        self.total_grown_bytes = 0  # in all transactions of this connection
         self._reread: set[str] = set()  # tables whose further row changes are not recorded
         # The row before an incremental blob write.
         self._blob: tuple[LoggedTable, int, Row] | None = None
@@ -358,6 +359,7 @@ class ChangeLog:
                 execute(_TRIM, (end_bytes - self._retention_bytes,))
             ((last_bytes,),) = execute(_SIZE).fetchall()
             self.grown_bytes += last_bytes - first_bytes
+            self.total_grown_bytes += last_bytes - first_bytes
         self._truncate(0)
         self._statement_start = 0
         for table in self._logged_tables:

@@ -21,6 +21,7 @@ from dqlite_py.sqlite.supervisor import (
 )
 from dqlite_py.sqltext import DML_VERBS, MAX_CACHED_SQL_CHARS, analyze, fold_case
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
+from dqlite_py.user_sql import optimize
 from dqlite_py.user_sql.authorizer import (
     NO_SAVEPOINTS_MESSAGE,
     SQLITE_TABLE_PREFIX,
@@ -95,6 +96,7 @@ class _Plan(NamedTuple):
     may_defer_keys: bool
     may_store_expressions: bool
     first_word: str
+    optimize_mask: int | None  # as the user has given it, if the statement is PRAGMA optimize
 
 
 def _plan(text: str) -> _Plan:
@@ -109,6 +111,7 @@ def _plan(text: str) -> _Plan:
         may_defer_keys=_DEFERS in sql.lower(),
         may_store_expressions=may_store_expressions(analysis),
         first_word=analysis.first_word,
+        optimize_mask=None if analysis.first_word != "PRAGMA" else optimize.mask_of(analysis.pragma),
     )
 
 
@@ -157,6 +160,7 @@ class StatementRunner:
         if state is not None:
             self._authorizer.state.apply(state)
         self._log = self._authorizer.begin_change_log(connection) if may_write else None
+        self._flushed_row_count = 0  # that virtual tables have written between statements
         self._kept_change_count = 0  # pending changes that a failure does not roll back
         self._continues_on_error, self._undoes_each = (continue_on_error, continue_on_error or savepoints)
         self._may_return_rows = may_return_rows
@@ -322,6 +326,8 @@ class StatementRunner:
         """Compile the statement under its limits, and run it for each set of parameters."""
         authorizer = self._authorizer
         authorizer.has_analyzed = self._plan.first_word == "ANALYZE"
+        if (mask := self._plan.optimize_mask) is not None:
+            authorizer.unanalyzed_tables = optimize.skipped_tables(self._connection, mask)
         authorizer.begin(sql, runs[0] if runs else ())
         if self._registered is not None:
             authorizer.require_unaffected_by(self._registered)
@@ -369,6 +375,8 @@ class StatementRunner:
     def _take_rows(self, rows: Iterable[Row], consume: RowConsumer, result: ExecutionResult, *, is_bulk: bool) -> None:
         if self._plan.first_word == "VACUUM":  # its substitute yields an empty row for each page
             deque(rows, maxlen=0)
+        elif self._plan.optimize_mask is not None:
+            consume(result.columns, optimize.without_tables(rows, self._authorizer.unanalyzed_tables))
         elif result.columns or not is_bulk:
             consume(result.columns, self._within_row_limit(rows))
         else:  # a call for each parameter set would double the time of a bulk write
@@ -573,11 +581,18 @@ class StatementRunner:
         before = self._connection.total_changes()
         if not self._wrote_only_ordinary_tables:
             self.flush_virtual_tables()
-        written = self._connection.total_changes() - before
+        written = self._connection.total_changes() - before + self._flushed_row_count
         self._require_foreign_keys()
         if self._log is not None:
             self._log.flush(ends_transaction=True)
         return written
+
+    def store_buffered_writes(self) -> None:
+        """Make the size of the database reflect all statements so far. Raises like ``run``."""
+        if self._authorizer.has_virtual_tables:
+            before = self._connection.total_changes()
+            self.flush_virtual_tables()
+            self._flushed_row_count += self._connection.total_changes() - before
 
     def flush_virtual_tables(self) -> None:
         """Make SQLite's virtual tables store their buffered writes, by opening a savepoint. Raises like ``run``."""
@@ -615,6 +630,11 @@ class StatementRunner:
     def change_log_growth_bytes(self) -> int:
         """How much the change log has enlarged the database. Valid after ``end``."""
         return 0 if self._log is None else self._log.grown_bytes
+
+    @property
+    def total_change_log_growth_bytes(self) -> int:
+        """A counter of the change log's growth that is valid at any time, because no transaction resets it."""
+        return 0 if self._log is None else self._log.total_grown_bytes
 
     def reset_transaction_pragmas(self) -> None:
         """Reset ``defer_foreign_keys``, so it does not affect later requests in the same batch.

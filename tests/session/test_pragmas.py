@@ -24,6 +24,7 @@ HONOURED = {
     *("application_id", "busy_timeout", "defer_foreign_keys", "foreign_keys", "ignore_check_constraints"),
     *("legacy_alter_table", "query_only", "recursive_triggers", "user_version"),
 }
+UNREADABLE = {"case_sensitive_like"}  # see test_case_sensitive_like.py
 OTHER_VALUES = {"encoding": "utf16", "journal_mode": "delete", "locking_mode": "exclusive"}
 DEFER, CHILD, PARENT = (
     "PRAGMA defer_foreign_keys = ON", "INSERT INTO book VALUES (9, 1)", "INSERT INTO author VALUES (9, 1)",
@@ -34,7 +35,7 @@ def change_every_pragma(connection, caplog, begin, disturb):
     """Set each pragma to another value. ``disturb`` runs before an accepted value is read again."""
     warn_of_ignored_pragma.cache_clear()
     honoured = set()
-    for name in sorted({name for (name,) in connection.execute("PRAGMA pragma_list")} - COMMANDS):
+    for name in sorted({name for (name,) in connection.execute("PRAGMA pragma_list")} - COMMANDS - UNREADABLE):
         connection.execute(begin)
         try:
             before = connection.execute(f"PRAGMA {name}").fetchone() or (0,)
@@ -72,9 +73,21 @@ def test_only_a_pragma_that_would_change_something_causes_a_warning(member, capl
     dialects.register()
     engine = sqlalchemy.create_engine(f"sqlite+{member.url('warnings')}", poolclass=sqlalchemy.NullPool)
     with engine.connect() as connection:
-        for setting in ("journal_mode = WAL", "secure_delete = OFF", "case_sensitive_like = ON") * 2:
+        for setting in ("journal_mode = WAL", "secure_delete = OFF", "case_sensitive_like = ON", "cache_size = 9") * 2:
             connection.exec_driver_sql(f"PRAGMA {setting}")
-    assert [one.args for one in caplog.records if "PRAGMA" in one.msg] == [("case_sensitive_like",)]
+    assert [one.args for one in caplog.records if "PRAGMA" in one.msg] == [("cache_size",)]
+
+
+@pytest.mark.parametrize("first", ["SELECT 1", "BEGIN", "BEGIN IMMEDIATE", "CREATE TEMP TABLE memo (a)"])
+def test_tuning_the_temporary_schema_is_ignored_with_a_warning(connect, caplog, first):
+    warn_of_ignored_pragma.cache_clear()
+    connection = connect()
+    connection.execute(first)
+    for name, value in ("cache_size", 100), ("journal_mode", "off"):
+        before = connection.execute(f"PRAGMA temp.{name}").fetchall()
+        connection.execute(f"PRAGMA TEMP.{name} = {value}")
+        assert connection.execute(f"PRAGMA temp.{name}").fetchall() == before
+        assert f"PRAGMA {name} " in caplog.text
 
 
 @pytest.mark.parametrize(

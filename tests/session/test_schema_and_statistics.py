@@ -52,6 +52,29 @@ def test_queries_use_the_latest_statistics(connection):
     assert connection.execute("SELECT DISTINCT tbl FROM sqlite_stat1").fetchall() == [("task",)]
 
 
+@pytest.mark.parametrize(
+    "pragma", ["PRAGMA optimize", "PRAGMA optimize(0x10002)", "PRAGMA optimize(3)", "PRAGMA optimize(-1)"]
+)
+def test_optimize_creates_the_statistics_that_sqlite_creates(connect, pragma):
+    schema = (
+        f"{TASKS} CREATE VIRTUAL TABLE search USING fts5(text); CREATE TABLE plain AS SELECT 1; ANALYZE sqlite_schema"
+    )
+    connection = connect(autocommit=True)
+    connection.executescript(schema)
+    with closing(apsw.Connection(":memory:")) as model:
+        model.execute(schema)
+        for sql in (pragma, "SELECT tbl, idx FROM sqlite_stat1"):
+            assert set(connection.execute(sql)) == set(model.execute(sql))
+
+
+def test_optimize_refreshes_the_statistics_of_a_table_without_an_index(connect):
+    connection = connect(autocommit=True)
+    connection.executescript("CREATE TABLE plain AS SELECT 1; PRAGMA optimize; ANALYZE")
+    connection.executemany("INSERT INTO plain VALUES (?)", [(2,)] * 99)
+    connection.execute("PRAGMA optimize")
+    assert connection.execute("SELECT tbl, stat FROM sqlite_stat1").fetchall() == [("plain", "100")]
+
+
 def test_optimize_analyzes_a_table_only_if_it_has_grown(connect):
     connection = connect(autocommit=True)
     connection.executescript(f"{TASKS} ANALYZE; {FILL.format(5000)}")

@@ -60,7 +60,7 @@ REFUSED = {
     "PRAGMA legacy_alter_table = 1": "is a connection setting",
     "PRAGMA query_only = 0": "cannot be changed",
     "PRAGMA writable_schema = 1": "/db/load",
-    "PRAGMA case_sensitive_like = ON": "cannot be changed",
+    "PRAGMA case_sensitive_like = ON": "is a connection setting",
     "PRAGMA database_list(1)": "schema is main",
     f"CREATE TABLE {SERVER_TABLE_PREFIX}x(a)": "reserved",
     f"SELECT * FROM {SERVER_TABLE_PREFIX}requests": "reserved",
