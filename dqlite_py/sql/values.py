@@ -77,6 +77,7 @@ def decode_connection_state(connection: pb.Connection, version: int = 0) -> Conn
         version - connection.own_versions,
         False,
         connection.qualify_columns,
+        connection.has_read_default_keys,
     )
 
 

@@ -28,6 +28,7 @@ class ConnectionState(NamedTuple):
     # The client sends no state and expects foreign keys to be enforced.
     is_legacy_client: bool = False
     qualify_columns: bool = False  # result columns that come from a table are named table.column
+    has_read_default_keys: bool = False  # so ``foreign_keys`` may only restore the default
 
 
 BOOLEAN_PRAGMAS = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
@@ -137,7 +138,7 @@ class ConnectionStateEmulator:
     def apply(self, state: ConnectionState) -> None:
         """Apply a client's connection state to the shared connection."""
         keys = state.foreign_keys
-        self.drops_without_cascade = keys is None
+        self.drops_without_cascade = keys is None or (state.has_read_default_keys and self._default_foreign_keys)
         self.qualify_columns = state.qualify_columns
         self.is_legacy_client = state.is_legacy_client
         if keys is None:

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from dqlite_py.api.hrana.failures import HranaError
 from dqlite_py.loop.tenants import Tenant
-from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.session.session_state import CONNECTION_PRAGMAS, MAX_BUSY_TIMEOUT_MS, SessionState
 
 SECRET_BYTES: Final = 16
@@ -17,6 +16,8 @@ _CONNECTION: Final = struct.Struct(">B????Iqqq")
 _FIELDS: Final = struct.Struct(f">Q{SECRET_BYTES}s{SECRET_BYTES}s??{_CONNECTION.size}s")
 _CHECKSUM_BYTES: Final = 8
 _FOREIGN_KEYS_ON_BY_PRAGMA: Final = 2  # 0 is off, and 1 is on by default; 0.3.0 reads this byte as a boolean
+# No field has a bit that 0.5.0 would not misread, but its decoder skips a character that is not base64.
+_HAS_READ_DEFAULT_KEYS: Final = "."
 
 
 class Baton(NamedTuple):
@@ -32,11 +33,13 @@ class Baton(NamedTuple):
     in_transaction: bool
     has_local_state: bool  # stored SQL or temporary tables
     connection: bytes  # see ``pack_connection``
+    has_read_default_keys: bool = False
 
     def encode(self, owner: Tenant) -> str:
         """Return the baton as text for the client."""
-        fields = _FIELDS.pack(*self)
-        return urlsafe_b64encode(fields + _checksum(fields, owner)).decode()
+        fields = _FIELDS.pack(*self[:-1])
+        prefix = _HAS_READ_DEFAULT_KEYS if self.has_read_default_keys else ""
+        return prefix + urlsafe_b64encode(fields + _checksum(fields, owner)).decode()
 
     @classmethod
     def decode(cls, text: str, owner: Tenant) -> Baton:
@@ -48,7 +51,7 @@ class Baton(NamedTuple):
         fields = data[: _FIELDS.size]
         if len(fields) != _FIELDS.size or data[_FIELDS.size :] != _checksum(fields, owner):
             raise invalid_baton_error()
-        return cls(*_FIELDS.unpack(fields))
+        return cls._make((*_FIELDS.unpack(fields), text.startswith(_HAS_READ_DEFAULT_KEYS)))
 
 
 def invalid_baton_error() -> HranaError:
@@ -64,16 +67,18 @@ def pack_connection(state: SessionState) -> bytes:
     """Return a session's pragmas and counters, with which another session can continue."""
     message = state.state
     pragmas = [getattr(message, name) for name in CONNECTION_PRAGMAS]
-    if message.foreign_keys and state.has_foreign_keys_pragma:
+    if message.foreign_keys and state.has_chosen_foreign_keys:
         pragmas[0] = _FOREIGN_KEYS_ON_BY_PRAGMA
     counters = message.last_insert_rowid, message.changes, message.total_changes
     return _CONNECTION.pack(*pragmas, state.query_only, state.busy_timeout_ms, *counters)
 
 
-def restore_connection(state: SessionState, packed: bytes) -> None:
-    """Apply the result of ``pack_connection`` to a new session."""
-    *pragmas, state.query_only, busy_timeout_ms, rowid, changes, total = _CONNECTION.unpack(packed)
-    message = pb.Connection(last_insert_rowid=rowid, changes=changes, total_changes=min(total, 1 << 62))
+def restore_connection(state: SessionState, baton: Baton) -> None:
+    """Apply the pragmas and counters of a baton to a new session."""
+    *pragmas, state.query_only, busy_timeout_ms, rowid, changes, total = _CONNECTION.unpack(baton.connection)
+    message = state.state
+    message.last_insert_rowid, message.changes, message.total_changes = rowid, changes, min(total, 1 << 62)
+    message.has_read_default_keys = baton.has_read_default_keys
     for name, value in zip(CONNECTION_PRAGMAS, pragmas, strict=True):
         setattr(message, name, bool(value))
     state.has_foreign_keys_pragma = pragmas[0] != 1

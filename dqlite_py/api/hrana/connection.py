@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from sqlite3 import SQLITE_INTERRUPT, SQLITE_NOMEM
 from typing import Final
 
 from dqlite_py import sqltext
@@ -48,6 +49,14 @@ _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER"}  
 _VALUE_TYPES: Final[tuple[type, ...]] = (int, float, str, bytes, type(None))
 
 
+class LimitExhausted(HranaError):
+    """The statement at ``position`` of a batch has run out of time or memory, and must not run again."""
+
+    def __init__(self, error: HranaError, position: int) -> None:
+        super().__init__(error.code, error.message)
+        self.position = position
+
+
 class HranaConnection:
     """A session with stored SQL. Its methods raise only HranaError.
 
@@ -62,6 +71,7 @@ class HranaConnection:
         settings = Settings(database=database, foreign_keys=True, timeout_s=TIMEOUT_S)
         policy = Policy(caches_queries=False, max_buffered_bytes=MAX_BUFFERED_RESULT_BYTES)
         self.session = Session(settings, FailoverClient(settings, lambda _address: transport), policy, keys)
+        self.session.session_state.state.limits_each_statement = True  # however a batch is sent
         self.transport = transport
         self.stored_sql: dict[int, Sql] = {}
         self.refusal: HranaError | None = None
@@ -114,13 +124,19 @@ class HranaConnection:
                 raise self.refusal.with_traceback(None)
             if sql.verb == "BEGIN":
                 return await self._begin_statement(sql)
-            if sql.verb == "DROP" and not self.session.session_state.has_foreign_keys_pragma:
+            if sql.analysis.mentions_pragma:
+                self._record_query_of_defaults(sql)
+            if sql.verb == "DROP" and not self.session.session_state.has_chosen_foreign_keys:
                 return await self._drop_without_foreign_keys(sql.text, _bind(sql, statement))
             return await self._execute_creating_default(sql.text, _bind(sql, statement))
         except exceptions.Error as error:
             raise from_driver_error(error, self.session.settings.database) from None
         finally:
             self._charge_transaction()
+
+    def _record_query_of_defaults(self, sql: Sql) -> None:
+        if not self.session.session_state.has_foreign_keys_pragma:
+            self.session.session_state.record_query_of_defaults(sql.analysis)
 
     def _charge_transaction(self) -> None:
         """Charge what the session retains for the transaction to the memory quota, or else abort the transaction."""
@@ -207,8 +223,12 @@ class HranaConnection:
 
         Return each result with its last rowid. Return None if the statements have had no effect and
         must run one by one, which is also how the results before a failed statement are found.
+        They have had no effect after LimitExhausted either.
         """
-        if self.refusal is not None or self.session.in_transaction or self.session.session_state.query_only:
+        session, state = self.session, self.session.session_state
+        if self.refusal is not None or session.in_transaction or state.query_only:
+            return None
+        if session.temporary_tables.hold_id or state.defers_keys:  # these may need a request for each statement anyway
             return None
         try:
             texts = [self.resolve(statement.sql) for statement in batch]
@@ -220,10 +240,15 @@ class HranaConnection:
         try:
             responses = await self.session.commit_statements(messages)
         except exceptions.Error as error:
+            if error.sqlite_errorcode in {SQLITE_INTERRUPT, SQLITE_NOMEM}:
+                raise LimitExhausted(from_driver_error(error, session.settings.database), error.position) from None
             has_failed_statement = error.sqlite_errorcode is not None and not exceptions.is_locked(error)
             if has_failed_statement or exceptions.is_no_such_database(error):
                 return None
             raise from_driver_error(error, self.session.settings.database) from None
+        for sql in texts:
+            if sql.verb == "SELECT":
+                self._record_query_of_defaults(sql)
         pairs = zip(texts, responses, strict=True)
         return [
             (to_result_set(response, sql.verb, is_lazy=True), response.last_insert_rowid) for sql, response in pairs

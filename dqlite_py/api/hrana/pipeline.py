@@ -12,7 +12,7 @@ from itertools import islice
 from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.api.hrana.connection import HranaConnection, control_verb
+from dqlite_py.api.hrana.connection import HranaConnection, LimitExhausted, control_verb
 from dqlite_py.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.api.hrana.requests import Condition, Request, Sql, Statement, Step
 from dqlite_py.api.sql_http.long_values import SLICE_CHARS, encode_in_parts, encode_string_in_parts
@@ -105,6 +105,7 @@ class _Batch:
         self.outcomes: list[bool | None] = []
         self._connection, self._steps = connection, steps
         self._known: list[_Executed | HranaError | None] = []  # of a batch that ran in one call
+        self._exhausted: LimitExhausted | None = None  # the failure of that call
 
     async def try_atomic(self) -> None:
         """Run the whole batch in one call if it is one transaction, as libSQL's clients send it."""
@@ -114,6 +115,9 @@ class _Batch:
         batch = [step.statement for step in steps[1:-2]]
         try:
             results = await connection.try_atomic_write(batch)
+        except LimitExhausted as error:
+            self._exhausted = error  # clients need the results of the steps before it
+            return
         except HranaError as error:
             # A skipped step would claim that nothing was committed.
             failed_steps = len(steps) - 1 if error.code == "OUTCOME_UNKNOWN" else 1
@@ -138,6 +142,9 @@ class _Batch:
         step = self._steps[number]
         if step.condition is not None and not self._holds(step.condition):
             return None
+        if self._exhausted is not None and number == 1 + self._exhausted.position:
+            await self._connection.run(Statement(Sql("ROLLBACK"), [], {}, False))  # as SQLite does after such an error
+            raise self._exhausted.with_traceback(None)
         return await _execute(self._connection, step.statement, output)
 
     def _holds(self, condition: Condition) -> bool:

@@ -114,7 +114,7 @@ class StreamRegistry:
             raise HranaError("STREAM_EXPIRED", _EXPIRED_MESSAGE)
         stream = self._open(owner)
         connection = stream.connection
-        restore_connection(connection.session.session_state, baton.connection)
+        restore_connection(connection.session.session_state, baton)
         if is_reused:
             connection.refusal = HranaError("BATON_REUSED", _REUSED_MESSAGE)
         elif baton.in_transaction:
@@ -132,8 +132,9 @@ class StreamRegistry:
         if connection.session.closed:
             return None
         lost = is_running or not connection.is_autocommit, connection.has_local_state
-        packed = pack_connection(connection.session.session_state)
-        return Baton(self.member_id, stream.id, stream.nonce, *lost, packed).encode(stream.owner)
+        state = connection.session.session_state
+        settings = pack_connection(state), state.state.has_read_default_keys
+        return Baton(self.member_id, stream.id, stream.nonce, *lost, *settings).encode(stream.owner)
 
     def release(self, stream: Stream) -> str | None:
         """End a request, start the stream's idle timeout, and return its baton."""

@@ -131,3 +131,18 @@ def test_foreign_keys_are_enforced_after_a_drop_although_the_next_request_is_ref
         assert await stream.run_each("DELETE FROM large", ORPHAN) == ["SQLITE_ABORT", "SQLITE_CONSTRAINT"]
 
     run_hrana_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("lost_after", range(1, 4))
+def test_restoring_the_default_requests_no_cascade_even_on_a_successor(tmp_path, lost_after):
+    async def scene(cluster):
+        holder, other = others_than(cluster, cluster.leader)
+        stream, pragmas = SimStream(holder), ("PRAGMA foreign_keys", OFF, ON)
+        await stream.run_each(*setup(), *pragmas[:lost_after])
+        await holder.crash(killed=True)
+        await asyncio.sleep(3)
+        stream.member = other
+        assert not any(await stream.run_each(*pragmas[lost_after:], "BEGIN", *REBUILD, "COMMIT"))
+        assert await stream.run_each(CHILDREN, ORPHAN) == [ALL_CHILDREN, "SQLITE_CONSTRAINT"]
+
+    run_hrana_scenario(tmp_path, scene, size=3)

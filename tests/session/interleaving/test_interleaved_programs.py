@@ -20,6 +20,7 @@ from tests.session.interleaving.campaign import Campaign
 from tests.session.interleaving.comparison import INTERFACES
 from tests.session.interleaving.control import ADAPTER_FAULTS, FAULTS
 from tests.session.interleaving.interfaces import Product
+from tests.session.interleaving.rebuilds import MIGRATIONS, compare_rebuilds
 
 pytestmark = pytest.mark.process
 
@@ -54,6 +55,13 @@ def test_interleaved_programs_match_sqlite3(product):
     require_no_difference(campaign)
 
 
+def test_table_rebuilds_keep_the_rows_that_they_keep_on_a_file(product):
+    programs = [
+        (seed, interface) for seed in QUICK_SEEDS for interface in ("hrana", INTERFACES[seed % len(INTERFACES)])
+    ]
+    assert {compare_rebuilds(product, *program) for program in programs} >= {0, MIGRATIONS}
+
+
 @pytest.mark.long
 def test_many_interleaved_programs_match_sqlite3(product):
     campaign, adapters = Campaign(product), Campaign(product)
@@ -62,6 +70,8 @@ def test_many_interleaved_programs_match_sqlite3(product):
     for seed in count(first_seed):
         campaign.run(seed)
         adapters.run(seed, ADAPTERS)
+        for interface in INTERFACES:
+            compare_rebuilds(product, seed, interface)
         if time.monotonic() > end_s and (not campaign.gaps() or seed - first_seed >= MAX_SEEDS_FOR_COVERAGE):
             break
     print(f"seeds {first_seed} to {seed}")
