@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from dqlite_py.pb import sql_pb2
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.session import exceptions, forks
-from dqlite_py.session.logins import log_in
+from dqlite_py.session.logins import log_in, probe_request
 from dqlite_py.session.server_errors import describe_failure, describe_failures, too_large_error
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.transport import (
@@ -94,6 +94,7 @@ class FailoverClient:
         self._dial = dial
         self._must_log_in = bool(settings.user)  # before the next call
         self._metadata: CallMetadata = ()  # holds the auth token after the login
+        self._probe_response: sql_pb2.QueryResponse | None = None  # of a login during the current call
         self._transports: dict[str, Transport] = {}
         self._closed = False
         self.interruptions = 0
@@ -136,6 +137,8 @@ class FailoverClient:
         """
 
         async def attempt(transport: Transport, metadata: CallMetadata, left_s: float) -> Any:
+            if self._probe_response is not None and request == probe_request(self._settings.database):
+                return self._probe_response
             # The timeout limits the search for a server, not the run time of statements.
             timeout_s = None if method in STATEMENT_METHODS else left_s
             return await transport.call_unary(method, request, metadata, timeout_s)
@@ -208,7 +211,7 @@ class FailoverClient:
         try:
             return await self._retry_loop(call, idempotency, refusal, database)
         finally:
-            self.call_started_s, self._is_connecting = None, False
+            self.call_started_s, self._is_connecting, self._probe_response = None, False, None
 
     async def _retry_loop(self, call: Attempt[T], idempotency: Idempotency, refusal: FindRefusal, database: str) -> T:
         before = self.interruptions
@@ -222,7 +225,8 @@ class FailoverClient:
                 transport = self._transports.get(self._addresses[0]) or self._connect()
                 left_s = max(deadline_s - time.monotonic(), 0.001)
                 if self._must_log_in:
-                    self._metadata, self._must_log_in = await log_in(self._settings, transport, left_s), False
+                    self._metadata, self._probe_response = await log_in(self._settings, transport, left_s)
+                    self._must_log_in = False
                 response = await call(transport, self._metadata, left_s)
                 if may_have_run:
                     _require_accepted_retry(refusal(response))

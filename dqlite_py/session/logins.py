@@ -6,7 +6,7 @@ therefore stops new connections at once, whatever their consistency, and even on
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.session.settings import Settings
@@ -19,13 +19,25 @@ _PROBE: Final = sql_pb2.Statement(sql="SELECT 1")  # a user who may only write c
 _shared_tokens: dict[tuple[object, ...], CallMetadata] = {}
 
 
-async def log_in(settings: Settings, transport: Transport, timeout_s: float) -> CallMetadata:
-    """Return the metadata that identifies the user, which is empty if authentication is off. Raises CallFailed."""
+class Login(NamedTuple):
+    """The outcome of ``log_in``."""
+
+    metadata: CallMetadata  # identifies the user; empty if authentication is off
+    probe_response: sql_pb2.QueryResponse | None = None  # if ``probe_request`` has confirmed a shared token
+
+
+def probe_request(database: str) -> sql_pb2.QueryRequest:
+    """Return the query that confirms a shared token. A new connection normally begins with the same one."""
+    return sql_pb2.QueryRequest(database=database, statement=_PROBE, packs_rows=True)
+
+
+async def log_in(settings: Settings, transport: Transport, timeout_s: float) -> Login:
+    """Log in with the shared token if it is valid, and otherwise with the password. Raises CallFailed."""
     tls = settings.secure, settings.cafile, settings.certfile
     key = frozenset(settings.addresses), tls, settings.user, settings.password
     if settings.database and (shared := _shared_tokens.get(key)):
-        if await _is_accepted(shared, settings.database, transport, timeout_s):
-            return shared
+        if (confirmation := await _confirm(shared, settings.database, transport, timeout_s)) is not None:
+            return Login(shared, confirmation)
         _shared_tokens.pop(key, None)
     request = rpc_pb2.AuthenticateRequest(name=settings.user, password=settings.password)
     try:
@@ -33,20 +45,23 @@ async def log_in(settings: Settings, transport: Transport, timeout_s: float) -> 
     except CallFailed as failure:
         if failure.reason != sql_pb2.AUTH_DISABLED:
             raise
-        return ()
+        return Login(())
     if len(_shared_tokens) >= MAX_SHARED_TOKENS:
         _shared_tokens.clear()
     metadata = _shared_tokens[key] = (("token", response.token),)
-    return metadata
+    return Login(metadata)
 
 
-async def _is_accepted(metadata: CallMetadata, database: str, transport: Transport, timeout_s: float) -> bool:
-    """Return whether the token is certainly valid now. Raises CallFailed if another attempt may find out."""
-    request = sql_pb2.QueryRequest(database=database, statement=_PROBE, packs_rows=True)
+async def _confirm(
+    metadata: CallMetadata, database: str, transport: Transport, timeout_s: float
+) -> sql_pb2.QueryResponse | None:
+    """Return the response to the probe if it proves the token valid. Raises CallFailed for a transient failure."""
+    request = probe_request(database)
     try:
-        response = await transport.call_unary(READ_RPC, request, metadata, timeout_s)
+        response: sql_pb2.QueryResponse = await transport.call_unary(READ_RPC, request, metadata, timeout_s)
     except CallFailed as failure:
         if failure.code in TRANSIENT_CODES or failure.was_not_executed:
             raise
-        return False
-    return not (response.unfinished or response.HasField("error"))  # these may precede the check of permissions
+        return None
+    # A server can send these two responses before it checks the permissions.
+    return None if response.unfinished or response.HasField("error") else response
