@@ -224,6 +224,8 @@ class StatementRunner:
         start_bytes = apsw.memory_used()
         try:
             self._admit(sql)
+            if (mask := self._plan.optimize_mask) is not None:
+                authorizer.unanalyzed_tables = optimize.skipped_tables(connection, mask)
             if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
                 runs = self._by_position(sql, runs)
             execution = self._execution = STATEMENT_SUPERVISOR.start(connection, self._deadline, sql, self._number)
@@ -326,8 +328,6 @@ class StatementRunner:
         """Compile the statement under its limits, and run it for each set of parameters."""
         authorizer = self._authorizer
         authorizer.has_analyzed = self._plan.first_word == "ANALYZE"
-        if (mask := self._plan.optimize_mask) is not None:
-            authorizer.unanalyzed_tables = optimize.skipped_tables(self._connection, mask)
         authorizer.begin(sql, runs[0] if runs else ())
         if self._registered is not None:
             authorizer.require_unaffected_by(self._registered)

@@ -83,7 +83,7 @@ def test_tuning_the_temporary_schema_is_ignored_with_a_warning(connect, caplog, 
     warn_of_ignored_pragma.cache_clear()
     connection = connect()
     connection.execute(first)
-    for name, value in ("cache_size", 100), ("journal_mode", "off"):
+    for name, value in ("cache_size", 100), ("journal_mode", "off"), ("max_page_count", 100_000_000):
         before = connection.execute(f"PRAGMA temp.{name}").fetchall()
         connection.execute(f"PRAGMA TEMP.{name} = {value}")
         assert connection.execute(f"PRAGMA temp.{name}").fetchall() == before

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from sqlite3 import SQLITE_INTERRUPT, SQLITE_NOMEM
 from typing import Final
 
 from dqlite_py import sqltext
@@ -25,6 +24,7 @@ from dqlite_py.session.states import State
 from dqlite_py.session.transaction import MAX_REPLAY_BYTES
 from dqlite_py.session.values import UnadaptedValue, encode_parameters_into, has_adapter
 from dqlite_py.sql.admission import ResultMemory
+from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_NOMEM
 from dqlite_py.sqltext import DML_VERBS
 from dqlite_py.user_sql.columns import DESCRIBE_PREFIX
 

@@ -146,7 +146,7 @@ def test_the_change_feed_omits_temporary_rows(driver):
         ("ALTER TABLE t RENAME TO pragma_page_count", "pragma_"),
         ("CREATE TEMP TABLE x(a DEFAULT (load_extension('x')))", "load_extension"),
         ("CREATE VIRTUAL TABLE temp.x USING dbstat", "dbstat"),
-        ("PRAGMA temp.max_page_count = 100000000", "max_page_count"),
+        ("PRAGMA temp.writable_schema = ON", "writable_schema"),
     ],
     ids=lambda value: value[:40],
 )
