@@ -86,7 +86,7 @@ def install(words: tuple[str, ...]) -> None:
 
     Run as root. Pass --cluster-init to create a cluster, or --server and --token to join one. With
     --k3s, a k3s server is set up on this datastore too. Accepts the flags of `dqlite-py server`;
-    --help lists the other options. --dry-run prints every step without changing anything.
+    --help lists the other options. --dry-run prints the changes without making them.
     """
     request = _parse(parse_install, words)
     if request.wants_help:
@@ -110,7 +110,7 @@ def set_command(ctx: click.Context, words: tuple[str, ...]) -> None:
 
     Run as root, on one server at a time. Takes the flags of `dqlite-py server`, --address and
     --tls-san. Each replaces the saved flags of the same name, and --unset NAME removes one. The
-    service is restarted if it runs. Also takes --instance NAME and --dry-run.
+    service is restarted if it runs with other settings. Also takes --instance NAME, --dry-run and -o json.
 
     \b
     Examples:

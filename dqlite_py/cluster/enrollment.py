@@ -37,6 +37,7 @@ _REQUEST_LABEL: Final = b"dqlite-py enrollment 1: request"
 _RESPONSE_LABEL: Final = b"dqlite-py enrollment 1: response"
 
 STATUS_REQUEST, CA_KEYS_REQUEST, SIGN_WITNESS_REQUEST, AUDIT_REQUEST = ("status", "ca-keys", "sign-witness", "audit")
+OFFER_REQUEST: Final = "offer"
 
 
 class EnrollmentFailureReason(Enum):

@@ -10,7 +10,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from dqlite_py.cluster import enrollment
@@ -18,6 +18,7 @@ from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE, PEER_
 from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
 from dqlite_py.cluster.survey import PRESENCE_FIELD, SurveyResponder
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
+from dqlite_py.config.inheritance import Offer
 from dqlite_py.errors import StartRefused
 from dqlite_py.replica.contract import Member
 from dqlite_py.system.audit import RATE_LIMIT_WINDOW_S, AuditLog, AuditOutcome
@@ -60,6 +61,7 @@ class EnrollmentService:
         self.token: ClusterToken | None = None
         self.member_info: RunningMemberInfo | None = None
         self.refresh_callbacks: list[Callable[[], None]] = []
+        self.read_offer: Callable[[], Offer] = Offer
 
     @classmethod
     def create_if_ca_is_managed(cls, *paths: str) -> EnrollmentService | None:
@@ -108,6 +110,8 @@ class EnrollmentService:
         if request["kind"] == enrollment.STATUS_REQUEST:
             respond = self.member_info and PRESENCE_FIELD in request and self.member_info.respond_to_survey
             return self._status(token) | ({PRESENCE_FIELD: respond(request[PRESENCE_FIELD])} if respond else {})
+        if request["kind"] == enrollment.OFFER_REQUEST:
+            return asdict(self.read_offer())
         if request["kind"] == enrollment.AUDIT_REQUEST:
             fields: dict[str, Any] = {name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]}
             self._audit.record(request["event"], is_change=True, **fields)

@@ -9,7 +9,7 @@ import codecs
 import os
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 from dqlite_py.config import data_directory
 from dqlite_py.config.endpoint import WILDCARD_HOSTS, Endpoint
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, flags_set_by_gates, ignored_gate_warnings
+from dqlite_py.config.inheritance import INHERITED_FLAGS
 from dqlite_py.config.settings import (
     CLIENT_TLS_PORT,
     PEER_TLS_PORT,
@@ -95,7 +96,14 @@ def _load(
     member = _with_effective_following(member, sources)
     raft = replace(config.raft, adapts_to_rtt=sources.find("election-timeout") is None)
     logins = replace(config.authentication, root_password=_root_password(values))
+    config = replace(config, inheritable_flags=tuple(_inheritable_flags(sources, values)))
     return replace(config, member=member, raft=raft, authentication=logins, notices=tuple(sources.notices))
+
+
+def _inheritable_flags(sources: SettingSources, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for name, value in values.items():
+        if re.fullmatch(INHERITED_FLAGS, name) and (given := sources.find(name)) and given.value is not None:
+            yield name, str(value if isinstance(given.value, list | tuple) else given.value)
 
 
 def _with_effective_following(member: MemberConfig, sources: SettingSources) -> MemberConfig:

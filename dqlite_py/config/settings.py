@@ -851,6 +851,7 @@ class ServerConfig:
     authentication: AuthConfig = AuthConfig()
     notices: tuple[IneffectiveSettingNotice, ...] = ()  # to be logged
     restore: RestoreConfig = RestoreConfig()
+    inheritable_flags: tuple[tuple[str, str], ...] = field(default=(), compare=False)  # names, and values as given
 
     def __post_init__(self) -> None:
         join, reset = self.join, self.reset

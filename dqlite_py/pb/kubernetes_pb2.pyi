@@ -1512,3 +1512,73 @@ class Secret(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__type) -> _WhichOneofReturnType__type | None: ...
 
 Global___Secret: _TypeAlias = Secret  # noqa: Y015
+
+@_typing.final
+class Node(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Info(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KUBELET_VERSION_FIELD_NUMBER: _builtins.int
+        kubelet_version: _builtins.str
+        def __init__(
+            self,
+            *,
+            kubelet_version: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_kubelet_version", b"_kubelet_version", "kubelet_version", b"kubelet_version"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_kubelet_version", b"_kubelet_version", "kubelet_version", b"kubelet_version"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__kubelet_version: _TypeAlias = _typing.Literal["kubelet_version"]  # noqa: Y015
+        _WhichOneofArgType__kubelet_version: _TypeAlias = _typing.Literal["_kubelet_version", b"_kubelet_version"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__kubelet_version) -> _WhichOneofReturnType__kubelet_version | None: ...
+
+    @_typing.final
+    class Status(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NODE_INFO_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def node_info(self) -> Global___Node.Info: ...
+        def __init__(
+            self,
+            *,
+            node_info: Global___Node.Info | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_node_info", b"_node_info", "node_info", b"node_info"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_node_info", b"_node_info", "node_info", b"node_info"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__node_info: _TypeAlias = _typing.Literal["node_info"]  # noqa: Y015
+        _WhichOneofArgType__node_info: _TypeAlias = _typing.Literal["_node_info", b"_node_info"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__node_info) -> _WhichOneofReturnType__node_info | None: ...
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> Global___Metadata: ...
+    @_builtins.property
+    def status(self) -> Global___Node.Status: ...
+    def __init__(
+        self,
+        *,
+        metadata: Global___Metadata | None = ...,
+        status: Global___Node.Status | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_status", b"_status", "metadata", b"metadata", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metadata", b"_metadata", "_status", b"_status", "metadata", b"metadata", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
+
+Global___Node: _TypeAlias = Node  # noqa: Y015

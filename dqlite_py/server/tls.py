@@ -18,6 +18,7 @@ from dqlite_py.config import Endpoint, JwtConfig, SecurityConfig, ServerConfig, 
 from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.seams import Disk, replace_file
+from dqlite_py.server.offer import read_offer
 from dqlite_py.system.network import NetworkTls
 from dqlite_py.system.tls import expiry
 from dqlite_py.system.tls.authority import find_ca_bundle
@@ -133,6 +134,8 @@ def load_server_tls(
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers, certifier = None, None, None, AddressCertifier()
     enrollment = EnrollmentService.create_if_ca_is_managed(*(tls_files.ca_bundle for tls_files in files.values()))
+    if enrollment:
+        enrollment.read_offer = partial(read_offer, config)
     if "client" in files:
         clients = _client_port_context(
             settings.client, files["client"], policy, refusals["client"], enrollment, certifier

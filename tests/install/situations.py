@@ -80,7 +80,7 @@ class Situation:
         bare = Settings(Layout(), saved, saved, {}, signs_certificates=True, host_name="n2")
         settings = revised(bare, saved, saved.value("address") or self.installed_address)
         host = Host(NETWORKS[self.network], self.environment, keepalived=self.keepalived)
-        k3s = K3sFacts(self.k3s) if request.k3s or self.service.has_k3s else None
+        k3s = K3sFacts(self.k3s, must_install=not self.k3s.program) if request.k3s or self.service.has_k3s else None
         return Facts(
             self.command, request, Program(Path("/opt/dqlite-py")), settings, host, self.service, k3s, self.cluster
         )
@@ -90,5 +90,5 @@ class Situation:
         facts = self.facts()
         choices = check(facts)
         k3s, planned = check_fit(facts, choices.settings) if facts.sets_up_k3s else None, plan(facts, choices)
-        steps = [*planned.preparation, *planned.activation, *completion(facts, choices, k3s)]
+        steps = [*planned.prerequisites, *planned.preparation, *planned.activation, *completion(facts, choices, k3s)]
         return Decision(choices, k3s, [step.description for step in steps], planned.is_join)

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import inspection, installed, k3s_setup, leaving, operations, removal, restore
+from dqlite_py.cli.installer import inspection, installed, k3s_script, k3s_setup, leaving, operations, removal, restore
 from dqlite_py.cli.installer.arguments import parse_install
 from dqlite_py.cli.installer.checks import check
 from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts
@@ -214,7 +214,7 @@ def test_an_upgrade_starts_the_virtual_ip_only_if_its_unit_was_removed(has_unit:
 def test_a_k3s_that_started_after_an_interruption_is_not_installed_again_without_its_flags(
     state: str, must_install: bool, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    k3s_setup.untried_flags_file(settings.layout).write_text("--data-dir=/srv/k3s")
+    k3s_script.untried_flags_file(settings.layout).write_text("--data-dir=/srv/k3s")
     monkeypatch.setattr(inspection, "require_root", lambda: None)
     monkeypatch.setattr(inspection, "find_unit_file", Path)
     monkeypatch.setattr(inspection, "read_k3s", lambda **_: K3S)

@@ -20,7 +20,7 @@ def main() -> int:
     end_s, done, failures = time.monotonic() + 60 * options.minutes, Counter(), defaultdict(list)
     for seed in range(options.first, options.first + options.seeds):
         try:
-            done += run_seed(seed)
+            done += run_seed(seed, with_k3s=seed % 2 == 1)
         except AssertionError as error:
             print(f"FAILED seed {seed}: {error}", flush=True)
             failures[re.sub(r"\bn\d", "a machine", str(error))].append((seed, error.__notes__[0]))

@@ -8,16 +8,17 @@ from random import Random
 
 from tests.operators import rules
 from tests.operators.commands import advance, run
+from tests.operators.k3s import K3sOperator
 from tests.operators.site import NO_LINK, Machine, Site
 
 ACTIONS = ("join", "clone", "unplug", "move", "uninstall", "reset", "rollback", "rebuild", "rejoin", "power", "backup")
 
 
-def run_seed(seed: int, actions: tuple[str, ...] = ACTIONS) -> Counter[str]:
+def run_seed(seed: int, actions: tuple[str, ...] = ACTIONS, *, with_k3s: bool = False) -> Counter[str]:
     """Run one sequence, and count the actions that took effect. An AssertionError has the history as a note."""
     random = Random(seed)
     site, done = Site(random.randint(3, 6)), Counter()
-    operator = _Operator(site, random)
+    operator, k3s = _Operator(site, random), K3sOperator(site, random)
     # Each run omits some actions, so that the others combine more often.
     chosen = ["power", "unplug", *random.sample(actions, random.randint(2, len(actions)))]
     try:
@@ -27,6 +28,7 @@ def run_seed(seed: int, actions: tuple[str, ...] = ACTIONS) -> Counter[str]:
             if own.is_on or name in ("power", "move", "clone"):
                 done[name] += bool(getattr(operator, name)(own))
             _let_time_pass(site, random)
+            done.update(k3s.act() if with_k3s else ())
         rules.check_advice_heals(site, random)
     except AssertionError as error:
         error.add_note("\n".join([f"seed {seed}", *site.history]))

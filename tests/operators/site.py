@@ -23,6 +23,8 @@ class Log:
     writes: frozenset[int] = frozenset()
     removed: tuple[int, ...] = ()
     write_by_index: dict[int, int] = field(default_factory=dict)
+    k3s_token: str = ""
+    nodes: dict[str, str] = field(default_factory=dict)  # the release of each k3s server
 
     def write_at(self, index: int) -> int:
         return self.write_by_index.get(index, 0)
@@ -52,6 +54,8 @@ class Data:
     dismissal: Any = None
     has_diverged: bool = False  # Raft has found that the leader lacks entries that this member has committed
     left_behind: frozenset[str] = frozenset()  # for the rules only: URLs of the machines that this data has parted from
+    kept_k3s_tokens: tuple[str, ...] = ()
+    used_k3s_tokens: frozenset[str] = frozenset()  # for the rules only
 
 
 @dataclass(eq=False)

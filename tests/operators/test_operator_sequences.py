@@ -6,13 +6,16 @@ from collections import Counter
 
 import pytest
 
+from dqlite_py.cli.installer.steps import Step
+from tests.operators.k3s import K3S_ACTIONS
 from tests.operators.sequences import ACTIONS, run_seed
 
 
 @pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.long)])
 def test_no_sequence_of_operators_actions_breaks_a_rule(seed: int) -> None:
-    done = sum((run_seed(1000 * seed + number) for number in range(100 if seed < 2 else 1000)), Counter())
-    assert set(done) == set(ACTIONS)
+    numbers = range(100 if seed < 2 else 1000)
+    done = sum((run_seed(1000 * seed + number, with_k3s=number % 2 == 1) for number in numbers), Counter())
+    assert set(done) == {*ACTIONS, *K3S_ACTIONS}
 
 
 @pytest.mark.parametrize("number", [11406, 11972, 12832, 33044, 36720, 77969, 85714])
@@ -29,18 +32,21 @@ def test_the_sequences_that_have_found_defects_pass(number: int) -> None:
         ("cluster.rival_tracker.may_lack_writes", False, ("reset", "rollback"), "rule 2"),
         ("server.reset_safety._not_asked", "", ("reset", "rollback"), "rule 3"),
         ("cluster.dismissal.Dismissal.remedy", "", ("clone", "move"), "rule 4"),
+        ("cli.installer.k3s_setup.keep_secret", Step("", str), ("join", "move"), "rule 5"),
+        ("cli.installer.k3s_script.inherited_release", "", ("join", "move"), "rule 6"),
+        ("cli.installer.messages.new_k3s_warnings", (), ("join", "move"), "rule 6"),
     ],
 )
 def test_the_rules_notice_a_missing_guard(
     guard: str, result: object, actions: tuple[str, ...], rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"dqlite_py.{guard}", lambda *_: result)
-    assert any(broken_rule(number, actions).startswith(rule) for number in range(300))
+    assert any(broken_rule(number, actions, with_k3s="k3s" in guard).startswith(rule) for number in range(300))
 
 
-def broken_rule(seed: int, actions: tuple[str, ...]) -> str:
+def broken_rule(seed: int, actions: tuple[str, ...], *, with_k3s: bool = False) -> str:
     try:
-        run_seed(seed, actions)
+        run_seed(seed, actions, with_k3s=with_k3s)
     except AssertionError as error:
         return str(error)
     return ""

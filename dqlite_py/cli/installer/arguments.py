@@ -26,6 +26,8 @@ Usage:
 
 `dqlite-py service token` prints TOKEN on a server of the cluster. Without flags, the flags of the
 previous run are kept. With flags, they are all replaced; `dqlite-py service set` changes single ones.
+A join inherits the cluster's release of k3s, and the backup and tuning flags that it does not set.
+A repetition restarts a running unit only if its program, configuration or certificates have changed.
 
 Options:
   --k3s                 Also run a k3s server on this datastore, take backups twice a day, and keep
@@ -37,7 +39,8 @@ Options:
   --record-k3s-settings Make this server's k3s settings those of the cluster.
   --migrate             Move an existing k3s from SQLite or embedded etcd without asking.
   --instance NAME       Install a member of a separate cluster beside the default service.
-  --dry-run             Print every step without changing anything.
+  --dry-run             Print the changes and restarts without making them.
+  -o, --output json     Print the changes, restarts and warnings as JSON, and no token.
   --source SOURCE       Install the program from a checkout, a wheel, the URL of a git repository,
                         or the single-file build. [default: this program or checkout]
   --address HOST        Always advertise this address to members and clients. [default: k3s's
@@ -60,13 +63,13 @@ Environment variables:
   INSTALL_DQLITE_PY_SKIP_START=true   Do not start the service.
   INSTALL_DQLITE_PY_UNPINNED=true     Let pip choose dependencies, without checking hashes.
   AWS_*                               Stored for the service if the settings name an S3 bucket.
-  INSTALL_K3S_*, K3S_*                Passed to the installer of k3s."""
+  INSTALL_K3S_*, K3S_*                Passed to the installer of k3s, or named as ignored."""
 
 INSTANCE_VARIABLE: Final = "INSTALL_DQLITE_PY_INSTANCE"  # an instance's own command sets it
 NO_VIRTUAL_IP: Final = "none"
 _K3S_OPTIONS: Final = "k3s-installer|migrate|record-k3s-settings|virtual-ip"
 _SWITCHES: Final = ("dry-run", "help", "k3s", "migrate", "record-k3s-settings")
-_OPTIONS: Final = ("instance", "k3s-installer", "source", "token", "token-file", "unset", "virtual-ip")
+_OPTIONS: Final = ("instance", "k3s-installer", "output", "source", "token", "token-file", "unset", "virtual-ip")
 _PATH_FLAGS: Final = "[a-z-]+-file|snapshot-dir|snapshot-mirror|restore|restore-identity|k3s-installer"
 _K3S_FLAGS_HINT: Final = "The flags of k3s belong in /etc/rancher/k3s/config.yaml."
 _URL: Final = r"https?://([^][/,:@\s]+|\[[^],]+\]):[0-9]+/?"
@@ -89,6 +92,7 @@ class Request:
     records_k3s_settings: bool = False
     is_dry_run: bool = False
     wants_help: bool = False
+    wants_json: bool = False
 
 
 def command_name(environment: Mapping[str, str]) -> str:
@@ -150,6 +154,7 @@ def _request(given: Flags, environment: Mapping[str, str]) -> Request:
         records_k3s_settings=given.is_on("record-k3s-settings"),
         is_dry_run=bool(given.only("dry-run")),
         wants_help=bool(given.only("help")),
+        wants_json=given.value("output") == "json",
     )
 
 
@@ -160,7 +165,8 @@ def _normalize(words: Sequence[str]) -> Iterator[str]:
         word = rest.pop(0)
         if not re.match("--?[^-]", word):
             raise StartRefused(reason=f"unexpected argument '{word}'; see --help")
-        word = "--help" if word == "-h" else f"--{word.lstrip('-')}"
+        word = re.sub("^-o(?:=|(?=json$|table$))", "--output=", word)
+        word = {"-h": "--help", "-o": "--output"}.get(word, f"--{word.lstrip('-')}")
         name = name_of(word)
         if "=" not in word and name not in _SWITCHES and rest and (name == "unset" or not rest[0].startswith("-")):
             word = f"{word}={rest.pop(0)}"
@@ -192,6 +198,8 @@ def _check(word: str) -> None:
         raise StartRefused(reason=f"--{name} needs a value")
     if name in _SWITCHES and value not in ("", "true") and (value != "false" or name == "dry-run"):
         raise StartRefused(reason=f"--{name} takes no value")
+    if name == "output" and value not in ("table", "json"):
+        raise StartRefused(reason="--output must be table or json")
     if name != "token" and ("\n" in value or "\r" in value):
         raise StartRefused(reason=f"--{name}: the value contains a line break")
     _check_urls(name, value)

@@ -11,7 +11,7 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -29,8 +29,9 @@ from dqlite_py.cli.installer.dependencies import (
     pip_install,
 )
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Program, require_root
+from dqlite_py.cli.installer.report import output_on_standard_error
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say
-from dqlite_py.errors import DqliteError
+from dqlite_py.errors import DqliteError, StartRefused
 
 
 def main(arguments: Sequence[str]) -> str | None:
@@ -66,8 +67,9 @@ def _install(package: str, words: Sequence[str]) -> None:
         operations.check_install(request, program)
     if not request.is_dry_run:
         require_root()
-    say(f"Installing {request.source or package.removesuffix('[speed]')} in {program.prefix}")
-    carry_out(_pip_steps(program, package) if package else _bundle_steps(program), is_dry_run=request.is_dry_run)
+    with output_on_standard_error() if request.wants_json else nullcontext():
+        say(f"Installing {request.source or package.removesuffix('[speed]')} in {program.prefix}")
+        carry_out(_pip_steps(program, package) if package else _bundle_steps(program), is_dry_run=request.is_dry_run)
     if not request.is_dry_run:
         environment = os.environ | {"INSTALL_DQLITE_PY_PROGRAM": str(program.prefix)}
         command = [program.python, "-I", "-m", "dqlite_py.cli.installer.bootstrap", "", *words]
@@ -75,6 +77,8 @@ def _install(package: str, words: Sequence[str]) -> None:
     try:
         operations.install(request, program, is_bundle=not package)
     except ImportError as error:
+        if request.wants_json:
+            raise StartRefused(reason=f"only the installed program can list the changes ({error})") from None
         say(f"The remaining steps depend on files that only the installed program can read ({error}).")
 
 

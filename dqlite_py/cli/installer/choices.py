@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.etcd_settings import Translation, translate
 from dqlite_py.cli.installer.facts import Command, Facts
+from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.k3s import Datastore
 from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import REVISION_BUMP
@@ -28,7 +29,7 @@ class Activation(Enum):
 
     NONE = auto()  # it is neither enabled nor started
     ENABLE = auto()
-    START = auto()  # it is enabled and restarted
+    START = auto()  # it is enabled, and restarted if necessary
     KEEP = auto()  # it is restarted only if it runs
 
 
@@ -53,6 +54,8 @@ def choose(facts: Facts) -> Choices:
             saved = saved.plus([DEFAULT_HISTORY])
         if facts.rebuilds_k3s and not settings.configured.only("bump-revision|mark-compacted"):
             saved = saved.plus(REVISION_BUMP)  # agents that have survived saw later revisions
+        if sorted(saved, key=name_of) == sorted(facts.service.saved, key=name_of):
+            saved = facts.service.saved  # another order is no reason for a restart
         address = _address(facts)
         settings = revised(settings, saved, address, _following_flags(facts, address))
     elif settings.signs_certificates:
@@ -102,7 +105,9 @@ def _variables(facts: Facts, settings: Settings, translation: Translation) -> di
     known = {*settings.variables, *given}
     known |= {"AWS_SESSION_TOKEN"} if "AWS_ACCESS_KEY_ID" in known else set()
     known |= {"AWS_ENDPOINT_URL_S3"} if "AWS_ENDPOINT_URL" in known else set()
-    return {key: value for key, value in translation.variables.items() if key not in known} | given
+    known |= {"AWS_REGION"} if "AWS_DEFAULT_REGION" in known else set()
+    defaults = {**facts.inheritance.variables, **translation.variables}
+    return {key: value for key, value in defaults.items() if key not in known} | given
 
 
 def _address(facts: Facts) -> str:

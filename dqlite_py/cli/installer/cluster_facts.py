@@ -5,22 +5,26 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Cluster, Contact, Facts
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s_state import own_client, token_client
 from dqlite_py.cli.installer.membership import accepts_connections, own_cluster_id, own_member_id, recorded_dismissal
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import say
-from dqlite_py.cluster.enrollment import EnrollmentFailed
+from dqlite_py.cluster.enrollment import OFFER_REQUEST, EnrollmentFailed, send_request
 from dqlite_py.cluster.machine_survey import Survey, find_twin, survey_with_token
 from dqlite_py.cluster.survey import RECOVERY_FIELD, Reply
 from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config.inheritance import K3S_VERSION_FILE, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
+from dqlite_py.system.other_disks import other_disk_of
 from dqlite_py.system.tls.contexts import TlsFiles
 
 FIRST_SERVER_WAIT_S: Final = 60.0  # all machines may be installed at the same time
@@ -49,11 +53,38 @@ def read_cluster(facts: Facts) -> Cluster:
     elif facts.is_asked_to_join and settings.listed_peer_urls:
         cluster = _identify(settings.listed_peer_urls, token)
     if facts.sets_up_k3s:
-        with suppress(DqliteError):  # the member is stopped, so the state is read after its start
-            state = own_client(settings.layout, settings.local_url).read_state(is_serializable=True)
-            addresses = _identify([settings.local_url], token).member_addresses
-            return replace(cluster, k3s=state, member_addresses=addresses)
+        addresses = _identify([settings.local_url], token).member_addresses or cluster.member_addresses
+        return with_local_state(facts, replace(cluster, member_addresses=addresses))
     return cluster
+
+
+def with_local_state(facts: Facts, cluster: Cluster) -> Cluster:
+    """Add k3s's state, as this machine's member has it."""
+    settings = facts.settings
+    with suppress(DqliteError):  # the member is stopped, so the state is read after its start
+        client = own_client(settings.layout, settings.local_url)
+        cluster = replace(cluster, k3s=client.read_state(is_serializable=True))
+        if facts.has_new_k3s:
+            release = client.read_release() or find_k3s_release(read_text(Path(K3S_VERSION_FILE)))
+            cluster = replace(cluster, k3s_release=release)
+    return cluster
+
+
+def _with_offer(facts: Facts, cluster: Cluster, servers: Sequence[str], token: ClusterToken) -> Cluster:
+    """Add the settings of the first server that offers any."""
+    for url in servers if cluster.contact is Contact.RESPONDED else ():
+        with suppress(EnrollmentFailed):  # it is stopped, or older than 0.6.0
+            response = send_request(url, token, OFFER_REQUEST)
+            offer = Offer(**{one.name: response[one.name] for one in fields(Offer)})
+            missing = [name for name, point in offer.mount_points.items() if point and _lacks_disk(facts, offer, name)]
+            cluster = replace(cluster, k3s_release=offer.k3s_release, unmounted_destinations=tuple(missing))
+            return replace(cluster, offer=offer) if facts.may_inherit else cluster
+    return cluster
+
+
+def _lacks_disk(facts: Facts, offer: Offer, name: str) -> bool:
+    path = offer.flags[name]
+    return not Path(path).is_relative_to(facts.settings.layout.state) and not other_disk_of(path)
 
 
 def _before_join(facts: Facts, servers: Sequence[str], token: ClusterToken) -> Cluster:
@@ -61,16 +92,19 @@ def _before_join(facts: Facts, servers: Sequence[str], token: ClusterToken) -> C
     if cluster.contact is Contact.REFUSED and not facts.request.token:
         return Cluster()  # during a rotation, a machine that has its certificates can join with the former token
     if not facts.sets_up_k3s:
-        return cluster
+        return _with_offer(facts, cluster, servers, token)
     if cluster.contact is Contact.UNREACHABLE:
         say(f"Waiting up to {FIRST_SERVER_WAIT_S:.0f} s for {', '.join(servers)}")
     deadline_s = time.monotonic() + FIRST_SERVER_WAIT_S
     while cluster.contact is Contact.UNREACHABLE and time.monotonic() < deadline_s:
         time.sleep(_RETRY_INTERVAL_S)
         cluster = _identify(servers, token)
+    cluster = _with_offer(facts, cluster, servers, token)
     if cluster.contact is Contact.RESPONDED:
         with suppress(EnrollmentFailed, DqliteError):  # then the state is read after the join, which can be withdrawn
-            return replace(cluster, k3s=token_client(servers, token, _ELECTION_WAIT_S).read_state())
+            client = token_client(servers, token, _ELECTION_WAIT_S)
+            cluster = replace(cluster, k3s=client.read_state())
+            cluster = replace(cluster, k3s_release=client.read_release() or cluster.k3s_release)
     return cluster
 
 

@@ -7,10 +7,11 @@ import os
 import pwd
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from stat import S_IMODE
 from typing import Final
 
 from dqlite_py.cli.installer.flags import read_text
@@ -18,6 +19,8 @@ from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
 from dqlite_py.cli.installer.paths import succeeds_as
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, execute, say, warn, write_file
+from dqlite_py.cli.service_unit import parse_environment
+from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import StartRefused
@@ -44,8 +47,20 @@ def _has_group(name: str) -> bool:
     return False
 
 
-def create_user(layout: Layout, program: Program) -> None:
-    """Create the service's user and its directory, and check that it can run the program."""
+def user_steps(layout: Layout, program: Program) -> Iterator[Step]:
+    """Yield the steps that create the service's user and its directory, and check that it can run the program."""
+
+    def is_missing() -> bool:
+        if not has_user(layout.name):
+            return True
+        account, status = pwd.getpwnam(layout.name), layout.state.stat()
+        return (status.st_uid, S_IMODE(status.st_mode)) != (account.pw_uid, 0o700)
+
+    yield Step(f"create the user {layout.name} and {layout.state}", partial(_create_user, layout), is_needed=is_missing)
+    yield Step(f"check that {layout.name} can run the program", partial(_check_user, layout, program), is_change=False)
+
+
+def _create_user(layout: Layout) -> None:
     user, home = layout.name, str(layout.state)
     if not has_user(user) and (useradd := system_tool("useradd")):
         group = ["--gid", user] if _has_group(user) else ["--user-group"]
@@ -54,16 +69,20 @@ def create_user(layout: Layout, program: Program) -> None:
         if not _has_group(user):
             execute(["addgroup", "-S", user])
         execute(["adduser", "-S", "-D", "-H", "-h", home, "-s", "/sbin/nologin", "-G", user, user])
+    layout.state.mkdir(parents=True, exist_ok=True)
+    account = pwd.getpwnam(user)
+    os.chown(layout.state, account.pw_uid, account.pw_gid)
+    layout.state.chmod(0o700)
+
+
+def _check_user(layout: Layout, program: Program) -> None:
+    user = layout.name
     if not succeeds_as(user, program.command, "--version"):
         raise StartRefused(
             reason=f"the user {user} cannot run {program.command}, probably because it or {program.interpreter} is in "
             "a home directory. Install both in world-readable directories; for install.sh, remove /opt/dqlite-py and "
             "set INSTALL_DQLITE_PY_PYTHON to a system-wide Python"
         )
-    layout.state.mkdir(parents=True, exist_ok=True)
-    account = pwd.getpwnam(user)
-    os.chown(layout.state, account.pw_uid, account.pw_gid)
-    layout.state.chmod(0o700)
     if not succeeds_as(user, "/bin/sh", "-c", 'test -x "$0"', str(layout.settings)):  # made under a strict umask
         layout.settings.chmod(0o755)
 
@@ -102,11 +121,46 @@ def credential_steps(settings: Settings, token: str, *, has_token: bool) -> Iter
     layout = settings.layout
     is_new = not token and not has_token
     if settings.uses_token_file and (token or is_new):
-        write = partial(_write_token, layout, token)
-        yield Step(f"write {'a new' if is_new else 'the'} token to {layout.token_file}", write)
+        yield Step(
+            f"write {'a new' if is_new else 'the'} token to {layout.token_file}",
+            partial(_write_token, layout, token),
+            is_needed=lambda: (
+                read_text(layout.token_file) != f"{token}\n" or not _is_private(layout.token_file, layout)
+            ),
+            files=[layout.token_file],
+        )
     if settings.signs_certificates:
         sign = partial(_sign_certificates, settings, is_new_token=is_new)
-        yield Step(f"sign certificates for {settings.address} in {layout.settings}", sign)
+        # A dry run must predict that only a new client certificate concerns k3s.
+        for pairs in (("server", "peer"), ("client",)):
+            what = "the client certificate" if "client" in pairs else f"certificates for {settings.address}"
+            files = [layout.settings / f"{name}.crt" for name in pairs]
+            is_needed = partial(_needs_certificates, settings, pairs)
+            yield Step(f"sign {what} in {layout.settings}", sign, is_needed=is_needed, files=files)
+
+
+def _is_private(path: Path, layout: Layout) -> bool:
+    """Return whether a file belongs to the service's user, and other users cannot access it."""
+    status = path.stat()
+    return has_user(layout.name) and status.st_uid == pwd.getpwnam(layout.name).pw_uid and not status.st_mode & 0o077
+
+
+def _hosts(settings: Settings) -> list[str]:
+    return [settings.address, settings.host_name, "localhost", "127.0.0.1", *settings.saved.items("tls-san")]
+
+
+def _needs_certificates(settings: Settings, pairs: Collection[str]) -> bool:
+    layout = settings.layout
+    if not settings.has_data or (layout.settings / CERTIFICATES_PENDING_FILE).exists():
+        return "server" in pairs  # that step writes all of them
+    from dqlite_py.cluster import certificates  # it needs installed packages
+
+    directory = certificates.CertificateDirectory(str(layout.settings))
+    shares_ca_key = "server" in pairs and directory.is_managed and not settings.is_witness
+    if shares_ca_key and (layout.settings / "ca.key").stat().st_uid != layout.state.stat().st_uid:
+        return True
+    profiles = certificates.machine_certificate_profiles(_hosts(settings), witness=settings.is_witness)
+    return any(name in pairs for name in directory.outdated_key_pairs(profiles, directory.current_issuer()))
 
 
 def _write_token(layout: Layout, token: str) -> None:
@@ -124,16 +178,26 @@ def _sign_certificates(settings: Settings, *, is_new_token: bool) -> None:
     words.append(f"--peer-url={'' if is_new_token else peer_url}")  # no cluster can know a new token
     words += [f"--{name}={flags.value(name)}" for name in ("server", "initial-cluster", "initial-cluster-state")]
     words += ["--witness"] * settings.is_witness + ["--can-resume"] * has_systemd()
-    hosts = [settings.address, host_name, "localhost", "127.0.0.1", *settings.saved.items("tls-san")]
-    if failure := provision.main([*words, f"--data-dir={settings.data_directory}", str(layout.settings), *hosts]):
+    if failure := provision.main(
+        [*words, f"--data-dir={settings.data_directory}", str(layout.settings), *_hosts(settings)]
+    ):
         raise StartRefused(reason=failure)
 
 
-def environment_step(settings: Settings, variables: Mapping[str, str]) -> Step:
-    """Return the step that stores variables for the service."""
+def environment_steps(settings: Settings, variables: Mapping[str, str]) -> Iterator[Step]:
+    """Yield the steps that store variables for the service."""
     path = settings.layout.environment_file
     action = f"store {', '.join(sorted(variables))} in {path}" if variables else f"create {path} if it is missing"
-    return Step(action, partial(_write_environment, settings, variables))
+    values = {**({"AWS_SESSION_TOKEN": ""} if "AWS_ACCESS_KEY_ID" in variables else {}), **variables}
+    store = partial(store_variables, path, values)
+    yield Step(action, store, is_needed=lambda: not (path.exists() and has_variables(path, values)), files=[path])
+    yield Step(f"check {path}", partial(_check_environment, settings), is_change=False)
+
+
+def has_variables(path: Path, variables: Mapping[str, str]) -> bool:
+    """Return whether ``store_variables`` would change no value."""
+    stored = parse_environment(read_text(path))
+    return all(stored.get(name, "") == value for name, value in variables.items())
 
 
 def store_variables(path: Path, variables: Mapping[str, str]) -> None:
@@ -144,11 +208,8 @@ def store_variables(path: Path, variables: Mapping[str, str]) -> None:
     write_file(path, "".join(f"{line}\n" for line in lines), 0o600)
 
 
-def _write_environment(settings: Settings, variables: Mapping[str, str]) -> None:
+def _check_environment(settings: Settings) -> None:
     path = settings.layout.environment_file
-    outdated = {"AWS_SESSION_TOKEN": ""} if "AWS_ACCESS_KEY_ID" in variables else {}
-    if variables or not path.exists():
-        store_variables(path, {**outdated, **variables})
     path.chmod(path.stat().st_mode & ~0o007)
     if settings.uses_bucket and not any(line.lstrip().startswith("AWS_") for line in read_text(path).splitlines()):
         warn(

@@ -64,7 +64,7 @@ def install_extra(program: Program, extra: Extra, environment: Mapping[str, str]
     words = [*pip_install(program), *(pinned(extra.group) if is_pinned(environment) else [extra.requirement])]
     if extra is REGEXP:  # it is not available for Alpine or 32-bit machines
         words += ["--only-binary", "google-re2"]
-        return Step(run(*words).description, partial(_try_to_install_regexp, words))
+        return Step(run(*words).description, partial(_try_to_install_regexp, words), is_change=False)
     failure = (
         f"{extra.purpose} need the package {extra.module}, and pip cannot install it in {program.prefix}; "
         "the service's settings were not changed"

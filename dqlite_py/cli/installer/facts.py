@@ -15,6 +15,7 @@ from dqlite_py.cli.installer.k3s_migration import Migration
 from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
+from dqlite_py.config.inheritance import Offer
 from dqlite_py.system.interfaces import Network
 
 
@@ -62,6 +63,8 @@ class Service:
     has_k3s: bool = False  # it was set up with --k3s
     is_joining: bool = False  # a join was interrupted
     was_removed_with_package: bool = False
+    inherited_names: tuple[str, ...] = ()  # those of the inherited flags that this run keeps
+    k3s_secrets: tuple[str, ...] = field(default=(), repr=False)  # its own copies of k3s's tokens
 
     @property
     def has_data(self) -> bool:
@@ -81,6 +84,10 @@ class K3sFacts:
     running_etcd_urls: tuple[str, ...] = ()  # those of embedded etcd's other members
     etcd_files: EtcdFiles = field(default_factory=EtcdFiles)
     is_virtual_ip_taken: bool = False  # a stranger responds at the given address
+    is_untried: bool = False  # an earlier run has installed it, and did not complete
+    release: str = ""  # that of the binary; it is read only to be compared
+    command: tuple[str, ...] = field(default=(), repr=False)  # this and the variables are those of its unit
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 class Contact(Enum):
@@ -104,6 +111,18 @@ class Cluster:
     running_old_servers: tuple[str, ...] = ()  # the URLs of members that run where the restored cluster ran
     old_peer_urls: tuple[str, ...] = ()  # those of all servers of the restored cluster
     is_clone: bool = False  # another machine runs as this service's member
+    k3s_release: str = ""  # it is read only for a new k3s
+    offer: Offer | None = None  # it is read only for a join; releases before 0.6.0 have none
+    unmounted_destinations: tuple[str, ...] = ()  # the offered flags whose disks this machine lacks
+
+
+@dataclass(frozen=True, slots=True)
+class Inheritance:
+    """The settings that this run takes from the cluster's offer."""
+
+    flags: Flags = field(default_factory=Flags)
+    variables: Mapping[str, str] = field(default_factory=dict)
+    omitted: Mapping[str, str] = field(default_factory=dict)  # the reason for each flag that does not fit
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,11 +138,23 @@ class Facts:
     k3s: K3sFacts | None = None  # None unless the service has or gets a k3s
     cluster: Cluster = field(default_factory=Cluster)
     is_cluster_read: bool = False  # the checks also run before that
+    inheritance: Inheritance = field(default_factory=Inheritance)  # ``settings`` include its flags
 
     @property
     def is_asked_to_join(self) -> bool:
         """Whether this run, and not only an earlier one, names other servers."""
         return bool(self.request.flags.only("server|initial-cluster|config-file"))
+
+    @property
+    def may_inherit(self) -> bool:
+        """Whether this run joins a cluster, and can add flags to the service."""
+        is_new = self.command is Command.INSTALL and not self.service.has_data
+        return is_new and bool(self.settings.configured.value("server")) and not self.settings.config_file
+
+    @property
+    def has_new_k3s(self) -> bool:
+        """Whether this run sets up a k3s that has never started."""
+        return bool(self.k3s and self.sets_up_k3s and not self.k3s.config.stored_secret())
 
     @property
     def unfinished_migration(self) -> Migration | None:
@@ -139,5 +170,5 @@ class Facts:
 
     @property
     def sets_up_k3s(self) -> bool:
-        """Whether this run configures and restarts k3s."""
+        """Whether this run configures and starts k3s."""
         return self.command is Command.INSTALL and (self.request.k3s or self.unfinished_migration is not None)

@@ -8,8 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import PACKAGE_PREFIX, Layout, Program
 from dqlite_py.cli.installer.steps import Step, capture, delete, optional, write_file
+from dqlite_py.version import PRODUCT_VERSION
 
 _COMPLETIONS: Final = {
     "bash": "bash-completion/completions/dqlite-py",
@@ -33,10 +35,16 @@ def write_help(layout: Layout, program: Program, shells: Iterable[str]) -> Itera
         yield remove_help(layout)
         return
     pages = _share(layout) / "man/man1"
-    yield optional(Step(f"write the man pages to {pages}", partial(_write_pages, pages, program)))
+
+    def is_outdated(path: Path) -> bool:
+        return not (path.exists() and f' {PRODUCT_VERSION}"' in read_text(pages / "dqlite-py.1"))
+
     for shell in shells:
         path = _share(layout) / _COMPLETIONS[shell]
-        yield optional(Step(f"write {path}", partial(_write_completion, path, shell, program)))
+        apply = partial(_write_completion, path, shell, program)
+        yield optional(Step(f"write {path}", apply, is_needed=partial(is_outdated, path)))
+    apply = partial(_write_pages, pages, program)  # this comes last, because it records the version
+    yield optional(Step(f"write the man pages to {pages}", apply, is_needed=partial(is_outdated, pages)))
 
 
 def _write_pages(directory: Path, program: Program) -> None:
@@ -52,7 +60,9 @@ def remove_help(layout: Layout) -> Step:
     """Return the step that removes the files."""
     share = _share(layout)
 
-    def apply() -> None:
-        delete(*share.glob("man/man1/dqlite-py*.1"), *(share / name for name in _COMPLETIONS.values()))
+    def files() -> list[Path]:
+        completions = (share / name for name in _COMPLETIONS.values())
+        return [*share.glob("man/man1/dqlite-py*.1"), *filter(Path.exists, completions)]
 
-    return optional(Step(f"remove the man pages and completions of dqlite-py in {share}", apply))
+    action = f"remove the man pages and completions of dqlite-py in {share}"
+    return optional(Step(action, lambda: delete(*files()), is_needed=lambda: bool(files())))

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from dqlite_py.cli.installer import credentials, installed, k3s_migration, k3s_setup, membership, restore
+from dqlite_py.cli.installer import credentials, installed, k3s_migration, k3s_script, k3s_setup, membership, restore
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.dependencies import EXTRAS, find_modules
 from dqlite_py.cli.installer.etcd_settings import read_etcd_files
@@ -18,6 +18,7 @@ from dqlite_py.cli.installer.flags import Flags, either_form, name_of, read_text
 from dqlite_py.cli.installer.help_files import installed_shells
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.k3s_choices import migration_of
+from dqlite_py.cli.installer.k3s_token import kept_secrets
 from dqlite_py.cli.installer.layout import (
     FALLBACK_COMMAND_DIRECTORY,
     Layout,
@@ -31,8 +32,9 @@ from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.shared_settings import VIRTUAL_IP
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.installer.virtual_ip import find_keepalived, is_virtual_ip_taken
-from dqlite_py.cli.service_unit import find_unit_file, systemctl
+from dqlite_py.cli.service_unit import find_unit_file, read_command, systemctl
 from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config.data_directory import has_member_data
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.interfaces import read_network
@@ -47,14 +49,20 @@ def read_machine(command: Command, request: Request, program: Program, layout: L
         request = replace(request, token=read_token(request.token_file))
     if request.token and not request.is_dry_run:
         ClusterToken.parse(credentials.split_token(request.token)[0])
+    inherited = either_form(read_text(layout.inherited_file).split())
     if command is Command.INSTALL and request.flags:
-        previous, saved = installed.readable_flags(layout), request.flags
+        previous = installed.readable_flags(layout)
+        given = either_form(name_of(word).removeprefix("experimental-") for word in request.flags)
+        is_member = has_member_data(str(layout.data)) and not request.flags.only("config-file")
+        kept = previous.only(inherited).without(given) if is_member else Flags()
+        saved = request.flags.plus(kept)
     else:
         previous = installed.saved_flags(layout)
         saved = previous.without(either_form([*map(name_of, request.flags), *request.unset])).plus(request.flags)
+        kept = saved.only(inherited)
     # An unattended upgrade must not make a move permanent, which may last only as long as an interface is down.
     settings = resolve(layout, saved, installed.installed_address(layout, with_moves=command is not Command.UPGRADE))
-    service = _read_service(settings, previous)
+    service = replace(_read_service(settings, previous), inherited_names=tuple(map(name_of, kept)))
     k3s = _read_k3s(request, layout, service)
     return Facts(command, request, program, settings, _read_host(request, program, settings), service, k3s)
 
@@ -112,6 +120,7 @@ def _read_service(settings: Settings, saved: Flags) -> Service:
         has_k3s=not layout.instance and unit_drop_in(layout).exists(),
         is_joining=layout.join_marker.exists() and not (find_unit_file(K3S_UNIT) and _is_k3s_ready()),
         was_removed_with_package=layout.reinstall_marker.exists(),
+        k3s_secrets=kept_secrets(layout),
     )
 
 
@@ -140,13 +149,19 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
             return None
     if has_unit := bool(find_unit_file(K3S_UNIT)):
         require_root()  # even a dry run must read k3s's files
-    untried, flags = k3s_setup.untried_flags_file(layout), os.environ.get("INSTALL_K3S_EXEC", "")
+    untried, flags = k3s_script.untried_flags_file(layout), os.environ.get("INSTALL_K3S_EXEC", "")
     is_corrected = bool(request.flags or flags) and untried.exists() and read_text(untried) != flags
-    must_install = not has_unit or k3s_setup.script_copy(layout).exists() or (is_corrected and not _is_k3s_ready())
+    must_install = not has_unit or k3s_script.script_copy(layout).exists() or (is_corrected and not _is_k3s_ready())
     config = read_k3s(before_installer=must_install)
     retired = k3s_migration.Migration(Datastore.ETCD, config.server_directory / "db", imports=True).retired_etcd
+    has_variables = not must_install and any(name.startswith(("K3S_", "INSTALL_K3S_")) for name in os.environ)
+    command, variables = read_command(K3S_UNIT) if has_variables else ([], {})
     return K3sFacts(
         config,
+        is_untried=untried.exists(),
+        release=k3s_script.installed_release(config) if os.environ.get(k3s_script.VERSION) else "",
+        command=tuple(command),
+        variables=variables,
         has_agent=bool(find_unit_file("k3s-agent.service")),
         must_install=must_install,
         migration=k3s_migration.load_migration(layout),
@@ -158,6 +173,15 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
 def _is_k3s_ready() -> bool:
     """k3s may have completed its first start after the installer was interrupted."""
     return systemctl("show", "--property=ActiveState", "--value", K3S_UNIT).strip() == "active"
+
+
+def with_own_member(facts: Facts) -> Facts:
+    """Return the facts with those that this machine's member provides, for a dry run."""
+    if not (facts.sets_up_k3s and facts.service.has_data):
+        return facts
+    from dqlite_py.cli.installer.cluster_facts import with_local_state  # it needs installed packages
+
+    return replace(facts, cluster=with_local_state(facts, facts.cluster))
 
 
 def with_cluster(facts: Facts) -> Facts:
@@ -181,9 +205,11 @@ def with_cluster(facts: Facts) -> Facts:
 def with_running_member(facts: Facts, settings: Settings) -> Facts:
     """Return the facts with the member's token, the installed k3s, and k3s's state in the datastore."""
     assert facts.k3s is not None
+    config = read_k3s()
+    release = k3s_script.installed_release(config) if facts.cluster.k3s_release else ""
     return replace(
         facts,
         service=replace(facts.service, token=credentials.stored_token(settings)),
-        k3s=replace(facts.k3s, config=read_k3s(), migration=k3s_migration.load_migration(settings.layout)),
+        k3s=replace(facts.k3s, config=config, release=release, migration=k3s_migration.load_migration(settings.layout)),
         cluster=replace(facts.cluster, k3s=k3s_setup.local_client(settings).read_state()),
     )

@@ -136,7 +136,8 @@ def _find_obstacle(migration: Migration, facts: Facts, local: K3sFacts) -> str:
     if facts.service.has_data:
         return (
             f"and {settings.layout.unit} has data of its own. A migration needs a new datastore; if that data is not "
-            "needed, delete it with `dqlite-py service uninstall --data`"
+            "needed, delete it with `dqlite-py service uninstall --data`. To keep it and delete k3s's own data "
+            "instead, run `k3s-uninstall.sh` and repeat this command"
         )
     if migration.source is Datastore.SQLITE and not migration.imports:
         return (

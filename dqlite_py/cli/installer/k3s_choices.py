@@ -88,6 +88,7 @@ def _secret(facts: Facts, k3s: K3s, state: K3sState) -> str:
     given = secret_of(facts.host.environment.get("K3S_TOKEN", ""))
     derived = [derived_secret(one) for one in (facts.service.token, token) if one]
     known = [given, k3s.stored_secret(), joined, *k3s.saved_secrets(), *derived]
+    known += facts.service.k3s_secrets if state.bootstrap_keys else ()
     candidates = [k3s.configured_secret()] if k3s.configured_secret() else list(filter(None, known))
     migration = migration_of(facts) if facts.cluster.k3s else None
     if not state.bootstrap_keys and not migration:

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import json
-import os
 import re
+import time
 from collections.abc import Iterator, Mapping
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.request import urlopen
 
-from dqlite_py.cli.installer import k3s_migration
+from dqlite_py.cli.installer import k3s_migration, k3s_script, unit_steps
 from dqlite_py.cli.installer.choices import Activation, choose_activation
-from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.credentials import has_variables, store_variables
 from dqlite_py.cli.installer.facts import Facts, K3sFacts
+from dqlite_py.cli.installer.first_snapshot import first_snapshot
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import (
     DATASTORE_KEYS,
@@ -28,35 +27,26 @@ from dqlite_py.cli.installer.k3s import (
     unit_drop_in,
 )
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of, recorded_form
+from dqlite_py.cli.installer.k3s_token import keep_secret
 from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, PROXY_UNIT, Layout, Program
 from dqlite_py.cli.installer.membership import accepts_connections
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say, warn, write, write_file
-from dqlite_py.cli.installer.units import unit_argument, unit_word
+from dqlite_py.cli.installer.units import start_record_directive, unit_argument, unit_word
 from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual_ip, virtual_ip_steps
+from dqlite_py.config.inheritance import K3S_VERSION_FILE
 from dqlite_py.errors import DqliteError, StartRefused
-from dqlite_py.system.tls.trust import verifying_context
 
 if TYPE_CHECKING:
     from dqlite_py.cli.installer.k3s_state import DatastoreClient
 
-INSTALLER_URL: Final = "https://get.k3s.io"
 _PROXY_URL: Final = f"https://127.0.0.1:{PROXY_PORT}"
-_DOWNLOAD_TIMEOUT_S: Final = 30.0
+_BOOTSTRAP_WAIT_S: Final = 300.0
+_POLL_INTERVAL_S: Final = 1.0
 _ELECTION_WAIT_S: Final = 30.0
 _EXTENDED_LISTS: Final = ("disable", "tls-san")
-
-
-def script_copy(layout: Layout) -> Path:
-    """Return the copy of k3s's installer. It exists until that installer has completed."""
-    return layout.settings / "k3s-install.sh"
-
-
-def untried_flags_file(layout: Layout) -> Path:
-    """Return the file that holds INSTALL_K3S_EXEC until k3s has started with it."""
-    return layout.settings / "k3s-untried-flags"
 
 
 def local_client(settings: Settings, wait_s: float = _ELECTION_WAIT_S) -> DatastoreClient:
@@ -64,16 +54,6 @@ def local_client(settings: Settings, wait_s: float = _ELECTION_WAIT_S) -> Datast
     from dqlite_py.cli.installer.k3s_state import own_client  # it needs installed packages
 
     return own_client(settings.layout, settings.local_url, wait_s)
-
-
-def fetch_installer(facts: Facts) -> Step:
-    """Return the step that copies or downloads k3s's installer."""
-    source, script = facts.request.k3s_installer, script_copy(facts.settings.layout)
-
-    def apply() -> None:
-        write_file(script, os.fsdecode(Path(source).read_bytes() if source else _download()))
-
-    return Step(f"copy {source or INSTALLER_URL} to {script}", apply)
 
 
 def before_member(facts: Facts, local: K3sFacts, settings: Settings) -> Iterator[Step]:
@@ -87,15 +67,7 @@ def before_member(facts: Facts, local: K3sFacts, settings: Settings) -> Iterator
         yield run("systemctl", "daemon-reload")
         yield from k3s_migration.move_data(migration, settings, facts.program, k3s, has_data=has_data)
     if local.must_install:
-        script = script_copy(layout)
-        failure = "the installer of k3s failed; fix the cause that it names, and repeat the command"
-        # k3s must not start before the datastore, and its installer would save a token that may be wrong.
-        environment = {key: value for key, value in facts.host.environment.items() if key != TOKEN_VARIABLE}
-        environment["INSTALL_K3S_SKIP_ENABLE"] = "true"
-        yield Step(f"run sh {script}", partial(execute, ["sh", str(script)], failure, environment))
-        note = partial(write_file, untried_flags_file(layout), environment.get("INSTALL_K3S_EXEC", ""), 0o600)
-        yield Step(f"write {untried_flags_file(layout)}", note)
-        yield remove(script)
+        yield from k3s_script.run_installer(facts)
 
 
 def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> Iterator[Step]:
@@ -104,23 +76,54 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
     if choices.record is not None and choices.record != state.record:
         save = partial(_save_record, settings, choices.record, state)
         yield Step("record k3s's shared settings in the datastore", save, partial(json.dumps, choices.record))
-    yield save_token(k3s, layout, "" if k3s.configured_secret() else choices.secret)
+    yield keep_secret(layout, choices.secret)
+    if _must_save_token(facts, k3s, choices.secret):
+        yield save_token(k3s, layout, "" if k3s.configured_secret() else choices.secret)
     yield from _drop_ins(k3s, settings, facts.program, {**choices.inherited, "tls-san": virtual_ip})
     if state.bootstrap_keys and not migration_of(facts) and not (facts.service.has_data and k3s.stored_secret()):
         yield Step("prepare k3s for the data of an existing cluster", partial(_adopt_cluster, settings, k3s))
-    yield run("systemctl", "daemon-reload")
-    yield run("systemctl", "enable", "--quiet", K3S_UNIT)
-    yield Step(f"run systemctl restart {K3S_UNIT}", _restart)
-    yield Step("check that k3s uses the datastore", partial(_require_bootstrapped, settings, choices.secret))
-    yield remove(untried_flags_file(layout), layout.join_marker)
+    yield unit_steps.reload_units(K3S_UNIT)
+    yield unit_steps.enable(K3S_UNIT)
+    is_forced = not (facts.service.has_data and state.bootstrap_keys)
+    is_forced |= facts.host.environment.get(k3s_script.FORCE_RESTART) == "true"
+    yield unit_steps.restart(K3S_UNIT, _restart, partial(_inputs, k3s, layout), verb="restart", is_forced=is_forced)
+    yield unit_steps.start(f"{ADDRESS_UNIT}.path")
+    check = partial(_require_bootstrapped, settings, choices.secret)
+    yield Step("check that k3s uses the datastore", check, is_change=False)
+    if _founds_cluster(facts, state) and settings.configured.value("snapshot-schedule"):
+        yield first_snapshot(layout, facts.program)
+    yield remove(k3s_script.untried_flags_file(layout), layout.join_marker)
     yield from _virtual_ip(facts, k3s) if virtual_ip else remove_virtual_ip(layout)
     if migration := migration_of(facts):
         yield from k3s_migration.finish(migration, layout, k3s)
 
 
+def _must_save_token(facts: Facts, k3s: K3s, secret: str) -> bool:
+    """k3s's script erases the saved token. k3s then uses its own copy, so saving it again is not worth a restart."""
+    is_erased = facts.service.has_k3s and not k3s.saved_secrets() and k3s.stored_secret() == secret
+    return not is_erased or bool(facts.host.environment.get(TOKEN_VARIABLE))
+
+
+def _founds_cluster(facts: Facts, state: K3sState) -> bool:
+    """Return whether this run, or an interrupted one, puts k3s's data into the datastore."""
+    is_unfinished = bool(migration_of(facts) or (facts.k3s and facts.k3s.is_untried))
+    return not state.bootstrap_keys or (is_unfinished and not facts.settings.configured.value("server"))
+
+
+def _inputs(k3s: K3s, layout: Layout) -> list[Path]:
+    """Return the program and the files that k3s reads only at its start."""
+    own = k3s.without_drop_in()
+    names = [k3s.program, own.value("private-registry") or "/etc/rancher/k3s/registries.yaml"]
+    names += map(own.value, ("token-file", "agent-token-file"))
+    certificates = (layout.settings / name for name in ("ca.crt", "client.crt"))
+    named = (Path("/", name) for name in names if name)
+    return [*named, k3s.drop_in.parent.with_suffix(""), k3s.drop_in.parent, *certificates]
+
+
 def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iterator[Step]:
     """Yield the steps that bring the files of an earlier ``--k3s`` up to date. k3s is not restarted."""
     layout = settings.layout
+    yield keep_secret(layout, k3s.stored_secret())
     yield _unit_drop_in(k3s, settings, facts.program)
     if k3s.drop_in_value("datastore-endpoint").split(",")[1:] == [_PROXY_URL]:  # as 0.4.0 and 0.5.0 wrote it
         yield Step(f"make the proxy the only endpoint in {k3s.drop_in}", partial(_use_only_proxy, k3s))
@@ -128,16 +131,16 @@ def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iter
     if secret and {k3s.configured_secret(), *k3s.saved_secrets()} <= {"", secret}:  # another one may be newer
         yield save_token(k3s, layout, secret)
     if facts.host.is_systemd_running:
-        yield run("systemctl", "daemon-reload")
+        yield unit_steps.reload_units(K3S_UNIT)
     if k3s.virtual_ip and facts.host.keepalived:
         if choose_activation(facts) in (Activation.START, Activation.ENABLE):
             yield from _virtual_ip(facts, k3s)
         else:
-            yield update_virtual_ip(k3s, facts.host.keepalived, layout, facts.program, may_restart=may_run)
+            yield from update_virtual_ip(k3s, facts.host.keepalived, layout, facts.program, may_restart=may_run)
     if may_run:
-        yield run("systemctl", "start", f"{ADDRESS_UNIT}.path")
+        yield unit_steps.start(f"{ADDRESS_UNIT}.path")
         record = partial(_record_if_missing, settings, k3s)
-        yield Step("record k3s's shared settings in the datastore, unless another server has", record)
+        yield Step("record k3s's shared settings in the datastore, unless another server has", record, is_change=False)
 
 
 def _use_only_proxy(k3s: K3s) -> None:
@@ -172,7 +175,10 @@ def save_token(k3s: K3s, layout: Layout, secret: str) -> Step:
         if k3s.drop_in_value("token"):  # 0.4.0 saved it there
             write_file(k3s.drop_in, re.sub(r"(?m)^token:.*\n?", "", read_text(k3s.drop_in)), 0o600)
 
-    return Step(f"update {TOKEN_VARIABLE} in {path}", apply)
+    def is_needed() -> bool:
+        return bool(k3s.drop_in_value("token")) or not has_variables(path, {TOKEN_VARIABLE: secret})
+
+    return Step(f"update {TOKEN_VARIABLE} in {path}", apply, is_needed=is_needed, files=[path])
 
 
 def _drop_ins(k3s: K3s, settings: Settings, program: Program, values: Mapping[str, str]) -> Iterator[Step]:
@@ -191,8 +197,19 @@ def _unit_drop_in(k3s: K3s, settings: Settings, program: Program) -> Step:
     variables = "" if k3s.environment_file else f"EnvironmentFile=-{_token_file(k3s, layout)}\n"
     return write(
         unit_drop_in(layout),
-        f"[Unit]\nWants={units}\nAfter={units}\n\n[Service]\n{checks}{variables}",
+        f"[Unit]\nWants={units}\nAfter={units}\n\n[Service]\n{checks}{_records(k3s, layout, program)}{variables}",
     )
+
+
+def _records(k3s: K3s, layout: Layout, program: Program) -> str:
+    """Return the directives that record k3s's files, release and token, however it is started or stopped."""
+    lines = [start_record_directive(K3S_UNIT, program, _inputs(k3s, layout))]
+    if k3s_script.can_print_version(k3s):
+        script = f'umask 022; timeout 30 "$0" --version >{K3S_VERSION_FILE}'
+        lines.append(f"ExecStartPre=-/bin/sh -c {unit_argument(script)} {unit_argument(k3s.program)}")
+    files = " ".join(map(unit_argument, (k3s.drop_in, k3s.server_directory / "token")))
+    lines.append(f"ExecStopPost=-{unit_word(program.python)} -I -m dqlite_py.cli.installer.k3s_token {files}")
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _clone_check(settings: Settings) -> str:
@@ -234,23 +251,19 @@ def _record_if_missing(settings: Settings, k3s: K3s) -> None:
 
 
 def _require_bootstrapped(settings: Settings, secret: str) -> None:
-    if bootstrap_key(secret) not in local_client(settings).read_state().bootstrap_keys:
-        raise StartRefused(reason="k3s runs, but has written nothing to this datastore; see `journalctl -u k3s`")
+    """Without Type=notify, systemd reports k3s's start at once, so this waits while that process runs."""
+    client, deadline_s = local_client(settings), time.monotonic() + _BOOTSTRAP_WAIT_S
+    show = partial(unit_steps.unit_property, K3S_UNIT)
+    process = show("MainPID")
+    while bootstrap_key(secret) not in client.read_state().bootstrap_keys:
+        if show("Type") == "notify" or process == "0" or show("MainPID") != process or time.monotonic() > deadline_s:
+            raise StartRefused(
+                reason="k3s has started, but has written nothing to this datastore; see `journalctl -u k3s`"
+            )
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _restart() -> None:
     say(f"Starting {K3S_UNIT} and waiting until it is ready (follow its log with 'journalctl -fu k3s')")
     failure = f"{K3S_UNIT} failed to start; fix the cause that `journalctl -u k3s` shows, and repeat the command"
     execute(["systemctl", "restart", K3S_UNIT], failure)
-
-
-def _download() -> bytes:
-    try:
-        context = verifying_context(may_log_keys=True)
-        with urlopen(INSTALLER_URL, timeout=_DOWNLOAD_TIMEOUT_S, context=context) as response:
-            return bytes(response.read())
-    except (OSError, HTTPException) as error:
-        raise StartRefused(
-            reason=f"cannot download the installer of k3s from {INSTALLER_URL}: {error}. Copy it to this machine, and "
-            "name it with --k3s-installer FILE"
-        ) from None

@@ -6,7 +6,7 @@ import asyncio
 import json
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +26,7 @@ from dqlite_py.system.tls.trust import verifying_context
 RECORD_KEY: Final = b"/dqlite-py/k3s/settings"
 _CALL_TIMEOUT_S: Final = 5.0
 _RETRY_INTERVAL_S: Final = 0.5
+_PAGE_KEYS: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,21 @@ class DatastoreClient:
         bootstrap, records = (one.response_range.kvs for one in response.responses)
         keys = frozenset(one.key.decode(errors="replace") for one in bootstrap)
         return K3sState(keys, parse_record(records[0].value), records[0].mod_revision) if records else K3sState(keys)
+
+    def read_release(self) -> str:
+        """Return the release of k3s that the servers' nodes report; "" if none does."""
+        from dqlite_py.cli.installer.k3s_release import NODES_PREFIX, release_of_servers  # `status` does not need it
+
+        return release_of_servers(self._values(NODES_PREFIX))
+
+    def _values(self, prefix: bytes) -> Iterator[bytes]:
+        request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix + b"\xff", limit=_PAGE_KEYS, serializable=True)
+        while True:
+            (response,) = self.txn(rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=request)])).responses
+            yield from (one.value for one in response.response_range.kvs)
+            if not response.response_range.more:
+                return
+            request.key = response.response_range.kvs[-1].key + b"\0"
 
     def save_record(self, record: Mapping[str, str], previous: K3sState) -> None:
         """Replace the record, unless another machine has written a different one since ``previous`` was read."""

@@ -1,16 +1,75 @@
-"""The token of k3s, as part of the token that admits a new machine."""
+"""The service's own copy of k3s's token, which survives k3s-uninstall.sh, and the token that admits a new machine.
+
+k3s's unit runs this module whenever it stops, so the copy also follows ``k3s token rotate``.
+"""
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
+from pathlib import Path
+
 from dqlite_py.cli.installer.credentials import K3S_TOKEN_SEPARATOR, stored_token
-from dqlite_py.cli.installer.k3s import derived_secret, read_k3s
+from dqlite_py.cli.installer.flags import read_text
+from dqlite_py.cli.installer.k3s import bootstrap_key, derived_secret, read_k3s, secret_of, unit_drop_in
+from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.steps import Step, warn, write_file
+from dqlite_py.errors import DqliteError
+
+
+def _file(layout: Layout) -> Path:
+    return layout.settings / "k3s-tokens"
+
+
+def kept_secrets(layout: Layout) -> tuple[str, ...]:
+    """Return the tokens that k3s has had on this datastore, the newest first; none if a dry run may not read them."""
+    with suppress(PermissionError):
+        return tuple(filter(None, map(secret_of, read_text(_file(layout)).split("\n"))))
+    return ()
+
+
+def keep_secret(layout: Layout, secret: str) -> Step:
+    """Return the step that keeps a token. It replaces none, because only the datastore knows which one is valid."""
+
+    def apply() -> None:
+        write_file(_file(layout), "".join(f"{one}\n" for one in (secret, *kept_secrets(layout))), 0o600)
+
+    return Step(
+        f"add k3s's token to {_file(layout)}", apply, is_needed=lambda: secret not in ("", *kept_secrets(layout))
+    )
 
 
 def join_token(settings: Settings) -> str:
     """Return the one token that a new machine needs. It includes k3s's token unless that is derived."""
-    token = stored_token(settings)
-    if settings.layout.instance or not (k3s := read_k3s()).uses(settings.layout, [settings.client_url]):
+    layout, token = settings.layout, stored_token(settings)
+    if layout.instance:
         return token
-    secret = k3s.stored_secret() or k3s.next_secret()
-    return token if secret in ("", derived_secret(token)) else f"{token}{K3S_TOKEN_SEPARATOR}{secret}"
+    k3s, derived = read_k3s(), derived_secret(token)
+    in_use = [k3s.stored_secret(), k3s.next_secret()] if k3s.uses(layout, [settings.client_url]) else []
+    known = list(filter(None, (*in_use, *kept_secrets(layout), derived)))
+    keys = _bootstrap_keys(settings) if unit_drop_in(layout).exists() else frozenset()
+    fitting = [one for one in known if bootstrap_key(one) in keys]
+    if keys and not fitting:
+        warn("this machine lacks k3s's current token, so k3s cannot join with this one; print it on another server")
+    secret = (fitting or known)[0]
+    return token if secret == derived else f"{token}{K3S_TOKEN_SEPARATOR}{secret}"
+
+
+def _bootstrap_keys(settings: Settings) -> frozenset[str]:
+    from dqlite_py.cli.installer.k3s_state import own_client  # it needs installed packages
+
+    with suppress(DqliteError):  # the member is stopped, so the newest token is taken on trust
+        return own_client(settings.layout, settings.local_url).read_state(is_serializable=True).bootstrap_keys
+    return frozenset()
+
+
+def main(drop_in: str, token_file: str) -> None:
+    """Keep the token of a k3s that stops. Without the installer's drop-in, that k3s has another datastore."""
+    step = keep_secret(Layout(), secret_of(read_text(Path(token_file))))
+    if Path(drop_in).exists() and Layout().flags_file.exists() and step.is_needed():
+        step.apply()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

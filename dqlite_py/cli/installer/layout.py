@@ -129,6 +129,11 @@ class Layout:
         return self.settings / "flags"
 
     @property
+    def inherited_file(self) -> Path:
+        """The file that names those of the saved flags that a join has taken from the cluster."""
+        return self.settings / "inherited"
+
+    @property
     def token_file(self) -> Path:
         """The file with the token of the installation. After a rotation, the data directory has a newer one."""
         return self.settings / "token"

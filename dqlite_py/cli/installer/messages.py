@@ -6,24 +6,24 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
-from typing import Final
 
 from dqlite_py.cli.installer import units
 from dqlite_py.cli.installer.arguments import Request, command_name
-from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS, DEFAULT_HISTORY, Choices
+from dqlite_py.cli.installer.choices import DEFAULT_HISTORY, Choices
 from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
 from dqlite_py.cli.installer.facts import Command, Contact, Facts, K3sFacts
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
-from dqlite_py.cli.installer.k3s import K3S_UNIT
+from dqlite_py.cli.installer.inheritance import omission_warnings
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
+from dqlite_py.cli.installer.k3s_script import SKIP_DOWNLOAD, variable_warnings
 from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import FALLBACK_COMMAND_DIRECTORY, Program
+from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.shared_settings import own_settings
 from dqlite_py.cli.installer.steps import say, warn
 from dqlite_py.system.escaping import printable
-
-_K3S_SOURCE_VARIABLES: Final = ("INSTALL_K3S_SKIP_DOWNLOAD", "INSTALL_K3S_VERSION", "INSTALL_K3S_CHANNEL")
 
 
 def announce(facts: Facts, choices: Choices) -> None:
@@ -55,8 +55,31 @@ def announce(facts: Facts, choices: Choices) -> None:
     for text in (*choices.translation.notes, *_history_notes(facts, settings)):
         say(printable(text))
     k3s_warnings = _k3s_warnings(facts, facts.k3s, choices) if facts.k3s and facts.sets_up_k3s else ()
-    for text in (*choices.translation.warnings, *k3s_warnings):
+    ignored = variable_warnings(facts) if facts.command is Command.INSTALL else ()
+    for text in (*choices.translation.warnings, *k3s_warnings, *ignored):
         warn(printable(text))
+
+
+def announce_inheritance(facts: Facts) -> None:
+    """Print the settings that a joining server takes from the cluster, and those that it cannot take."""
+    if taken := [*facts.inheritance.flags, *facts.inheritance.variables]:
+        say(printable(f"This server inherits these settings from the cluster: {shlex.join(taken)}"))
+    elif facts.may_inherit and facts.cluster.offer is None:
+        say(
+            "This server inherits no backup or tuning settings, which needs a running server of 0.6.0 or later with "
+            f"the installer's certificates. Compare {facts.settings.layout.flags_file} with that of another server."
+        )
+    for text in omission_warnings(facts):
+        warn(printable(text))
+
+
+def summarize(facts: Facts) -> None:
+    """Print what a run has changed on an existing service. A dry run has already printed its steps."""
+    changes = dict.fromkeys(current_report().changes)
+    if not changes:
+        say("The service is up to date: it needs no change and no restart.")
+    elif facts.service.has_data and not facts.request.is_dry_run and facts.command is not Command.UPGRADE:
+        say("\n  ".join(["These changes were made:", *map(printable, changes)]))
 
 
 def _history_notes(facts: Facts, settings: Settings) -> Iterator[str]:
@@ -75,12 +98,11 @@ def _history_notes(facts: Facts, settings: Settings) -> Iterator[str]:
 
 def _k3s_warnings(facts: Facts, local: K3sFacts, choices: Choices) -> Iterator[str]:
     k3s, network, address = local.config, facts.host.network, choices.settings.address
-    unused = [
-        facts.request.k3s_installer,
-        *filter(facts.host.environment.get, ("INSTALL_K3S_EXEC", "INSTALL_K3S_VERSION")),
-    ]
-    if not local.must_install and any(unused):
-        yield f"{K3S_UNIT} exists, so k3s is not installed again with {' and '.join(filter(None, unused))}"
+    if local.must_install and (names := [one for one in own_settings(k3s) if k3s.origin(one) == "INSTALL_K3S_EXEC"]):
+        yield (
+            f"k3s's script drops {', '.join(names)} if an upgrade runs it without INSTALL_K3S_EXEC. Such settings are "
+            f"safer in {k3s.drop_in.parent.with_suffix('')}"
+        )
     is_translated = local.migration or choices.translation.notes or choices.translation.warnings
     if not is_translated and (names := etcd_setting_names(k3s)):
         yield f"k3s ignores these settings without embedded etcd: {', '.join(names)}. For backups, see docs/backup.md"
@@ -96,15 +118,31 @@ def _k3s_warnings(facts: Facts, local: K3sFacts, choices: Choices) -> Iterator[s
 
 def announce_k3s(facts: Facts, choices: K3sChoices) -> None:
     """Print the settings that k3s inherits, and those in which it differs from the cluster."""
-    if facts.request.is_dry_run:
-        say("A dry run contacts no server, so the next steps omit the settings that k3s would inherit.")
+    if facts.request.is_dry_run and not facts.cluster.k3s:
+        say("A dry run contacts no other machine, so the next steps omit the settings that k3s would inherit.")
     if choices.inherited:
         listed = ", ".join(f"{name}={value}" for name, value in choices.inherited.items())
         say(printable(f"k3s inherits these settings from the cluster: {listed}"))
-    for text in choices.warnings:
+    for text in (*choices.warnings, *new_k3s_warnings(facts)):
         warn(text)
     if (state := facts.cluster.k3s) and state.bootstrap_keys and state.record not in (None, choices.record):
         say("The shared settings change. Afterwards, run `dqlite-py service install --k3s` on each other server.")
+
+
+def new_k3s_warnings(facts: Facts) -> Iterator[str]:
+    """Yield the warnings for a k3s that meets an existing cluster for the first time."""
+    state, service, wanted = facts.cluster.k3s, facts.service, facts.cluster.k3s_release
+    if facts.has_new_k3s and state and state.bootstrap_keys and service.has_data and not service.is_joining:
+        yield (
+            "this k3s is new, but the datastore holds an existing cluster, whose objects and certificates it takes "
+            "over. To start over instead, run `k3s-uninstall.sh` and `dqlite-py service uninstall --data` on every "
+            "server, which deletes all data and local backups, and then install with --cluster-init"
+        )
+    if wanted and facts.k3s and facts.k3s.release not in ("", wanted):
+        yield (
+            f"this machine has k3s {facts.k3s.release}, but the cluster runs {wanted}. Servers may differ by one "
+            "minor version at most; see docs/k3s-upgrades.md"
+        )
 
 
 def say_how_to_start(settings: Settings, program: Program) -> None:
@@ -116,11 +154,9 @@ def say_how_to_start(settings: Settings, program: Program) -> None:
 
 
 def _k3s_join_command(settings: Settings, request: Request) -> str:
-    """Return the command that sets up another machine with the same release of k3s and backup settings."""
-    variables = [f"{name}={shlex.quote(os.environ[name])}" for name in _K3S_SOURCE_VARIABLES if os.environ.get(name)]
+    """Return the command that sets up another machine. It names nothing that is inherited, and so does not age."""
+    variables = [f"{SKIP_DOWNLOAD}={shlex.quote(value)}"] if (value := os.environ.get(SKIP_DOWNLOAD)) else []
     words = ["--k3s", *(["--k3s-installer", request.k3s_installer] if request.k3s_installer else [])]
-    implied = (DEFAULT_BACKUPS,) if settings.configured.value("snapshot-dir") else (DEFAULT_BACKUPS, DEFAULT_HISTORY)
-    words += [word for word in settings.saved.only("snapshot-[a-z-]+") if word not in implied]
     words += ["--server", settings.client_url, "--token", "TOKEN" if request.is_dry_run else join_token(settings)]
     return " ".join([*variables, command_name(os.environ), shlex.join(words)])
 

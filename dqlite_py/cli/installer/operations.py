@@ -11,16 +11,19 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
+from dqlite_py.cli.failures import describe_failure
 from dqlite_py.cli.installer import inspection, k3s_migration, messages
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.checks import check
 from dqlite_py.cli.installer.choices import Choices
 from dqlite_py.cli.installer.facts import Command, Facts
+from dqlite_py.cli.installer.inheritance import inherit, inherit_less
 from dqlite_py.cli.installer.installed import installed_command, installed_layout, installed_settings
 from dqlite_py.cli.installer.k3s import read_k3s
 from dqlite_py.cli.installer.k3s_checks import check_fit, needs_consent
 from dqlite_py.cli.installer.layout import Layout, Program, exclusive, require_root
 from dqlite_py.cli.installer.plan import completion, plan
+from dqlite_py.cli.installer.report import reporting
 from dqlite_py.cli.installer.reversal import reverted_on_failure, withdrawn_on_failure
 from dqlite_py.cli.installer.settings import validate
 from dqlite_py.cli.installer.steps import carry_out, say, warn
@@ -60,6 +63,18 @@ def upgrade(layout: Layout, program: Program, *, is_dry_run: bool) -> None:
 
 def _run(command: Command, request: Request, program: Program, layout: Layout, source: Program | None = None) -> None:
     """``source`` is the place of the program, if it has not been moved to ``program`` yet."""
+    with reporting(as_json=request.wants_json, is_dry_run=request.is_dry_run):
+        facts, choices = _converge(command, request, program, layout, source)
+        messages.summarize(facts)
+        if not facts.host.has_systemd and command is not Command.UPGRADE:
+            messages.say_how_to_start(choices.settings, program)
+        if command is Command.INSTALL and not request.wants_json:  # the next step includes the token
+            messages.say_what_next(facts, choices.settings)
+
+
+def _converge(
+    command: Command, request: Request, program: Program, layout: Layout, source: Program | None
+) -> tuple[Facts, Choices]:
     is_real, has_directory = not request.is_dry_run, layout.settings.exists()
     with ExitStack() as locked:
         if is_real and has_directory:  # the lock would create it, and a refusal must leave nothing behind
@@ -71,19 +86,24 @@ def _run(command: Command, request: Request, program: Program, layout: Layout, s
             _get_consent(facts, choices)
         if is_real:
             require_root()
-            facts = inspection.with_cluster(facts)
-            choices = check(facts)
+        facts = inspection.with_cluster(facts) if is_real else inspection.with_own_member(facts)
+        choices = check(facts := inherit(facts, find_fault))
         if not has_asked:
             messages.announce(facts, choices)
         if is_real and not has_directory:
             locked.enter_context(exclusive(layout))
             if layout.token_file.exists() or layout.record_file.exists():
                 raise StartRefused(reason=f"another command has installed {layout.unit} meanwhile; repeat this one")
-        facts = _apply(facts, choices) if is_real else _print(facts, choices)
-    if not facts.host.has_systemd and command is not Command.UPGRADE:
-        messages.say_how_to_start(choices.settings, program)
-    if command is Command.INSTALL:
-        messages.say_what_next(facts, choices.settings)
+        return _apply(facts) if is_real else (_print(facts, choices), choices)
+
+
+def find_fault(facts: Facts) -> str:
+    """Return why the checks or the server's own validation refuse an installation, or ""."""
+    try:
+        validate(check(facts).settings)
+    except DqliteError as error:
+        return describe_failure(error)
+    return ""
 
 
 def _get_consent(facts: Facts, choices: Choices) -> None:
@@ -97,22 +117,37 @@ def _get_consent(facts: Facts, choices: Choices) -> None:
 
 def _print(facts: Facts, choices: Choices) -> Facts:
     steps = plan(facts, choices)
-    carry_out([*steps.preparation, *steps.activation], is_dry_run=True)
+    carry_out([*steps.prerequisites, *steps.preparation, *steps.activation], is_dry_run=True)
     _complete(facts, choices)
     return facts
 
 
-def _apply(facts: Facts, choices: Choices) -> Facts:
+def _prepare(facts: Facts) -> Facts:
+    """Apply the preparation, and return the facts without the inherited settings that have made it fail."""
+    while True:
+        try:
+            carry_out(plan(facts, check(facts)).preparation, is_dry_run=False)
+        except StartRefused as error:
+            if not (reduced := inherit_less(facts, error.reason)):
+                raise
+            facts = reduced
+        else:
+            return facts
+
+
+def _apply(facts: Facts) -> tuple[Facts, Choices]:
     """Apply the plan, and return the facts with those that were read from the running member."""
-    steps = plan(facts, choices)
-    with reverted_on_failure(choices.settings.layout):
-        carry_out(steps.preparation, is_dry_run=False)
+    with reverted_on_failure(facts.settings.layout):
+        carry_out(plan(facts, check(facts)).prerequisites, is_dry_run=False)
+        facts = _prepare(facts)
+    messages.announce_inheritance(facts)
+    steps = plan(facts, choices := check(facts))
     with withdrawn_on_failure(facts, choices.settings) if steps.is_join else nullcontext():
         carry_out(steps.activation, is_dry_run=False)
         if facts.sets_up_k3s:
             facts = inspection.with_running_member(facts, choices.settings)
         _complete(facts, choices)
-    return facts
+    return facts, choices
 
 
 def _complete(facts: Facts, choices: Choices) -> None:

@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dqlite_py.cli.installer.flags import read_text
+from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.other_disks import unescape_mount_point
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,12 @@ def server_paths(settings: Settings) -> ServerPaths:
     files += [url.partition("://")[2] for url in flags.items("listen-[a-z-]+-urls") if url.startswith("unix")]
     outputs = [(state / name).parent for name in files]
     return ServerPaths(state, settings.data_directory, backups, outputs, [state / name for name in _inputs(settings)])
+
+
+def server_inputs(settings: Settings, program: Program) -> list[Path]:
+    """Return the program, and the files that the server reads at every start."""
+    once = settings.configured.values("restore|restore-identity")
+    return [program.prefix, *sorted({settings.layout.state / name for name in _inputs(settings) if name not in once})]
 
 
 def _inputs(settings: Settings) -> list[str]:
@@ -141,7 +149,7 @@ def _missing_mount(path: Path) -> Path | None:
 def _mount_points(table: str) -> set[Path]:
     rows = (line.split() for line in read_text(Path(table)).splitlines())
     places = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#") and row[1].startswith("/"))
-    return {Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), place)) for place in places}
+    return {Path(unescape_mount_point(place)) for place in places}
 
 
 def _prepare_directory(directory: Path, user: str) -> None:

@@ -9,16 +9,17 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from dqlite_py.cli.installer import credentials, k3s_migration, k3s_setup, restore, units
+from dqlite_py.cli.installer import credentials, k3s_migration, k3s_script, k3s_setup, restore, unit_steps, units
 from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
 from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS
 from dqlite_py.cli.installer.help_files import write_help
+from dqlite_py.cli.installer.inheritance import inherited_names
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
 from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program
-from dqlite_py.cli.installer.paths import prepare_paths, server_paths
+from dqlite_py.cli.installer.paths import prepare_paths, server_inputs, server_paths
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import (
     Step,
@@ -27,9 +28,7 @@ from dqlite_py.cli.installer.steps import (
     execute,
     is_skipped_by_policy,
     remove,
-    run,
     say,
-    update_unit,
     warn,
     write,
 )
@@ -44,6 +43,7 @@ PACKAGE_READY_TIMEOUT_S: Final = 60.0  # a package manager must not wait for a q
 class Plan:
     """The steps up to the start of the member."""
 
+    prerequisites: list[Step]  # the part of the preparation that no inherited setting affects
     preparation: list[Step]  # they end with the checks that need the service's user, and are reverted if one fails
     activation: list[Step]
     is_join: bool  # the member is withdrawn if the activation or the completion fails
@@ -58,7 +58,8 @@ def plan(facts: Facts, choices: Choices) -> Plan:
     has_server = bool(settings.configured.value("server")) and facts.cluster.contact is not Contact.UNREACHABLE
     is_join = _is_new(facts) and starts and has_server
     marker = [write(settings.layout.join_marker, "")] if is_join else []
-    return Plan([*_preparation(facts, choices, copy_steps)], [*marker, *_activation(facts, choices)], is_join)
+    prerequisites, preparation = [*_prerequisites(facts, settings)], [*_preparation(facts, choices, copy_steps)]
+    return Plan(prerequisites, preparation, [*marker, *_activation(facts, choices)], is_join)
 
 
 def _is_new(facts: Facts) -> bool:
@@ -90,30 +91,35 @@ def completion(facts: Facts, choices: Choices, k3s_choices: K3sChoices | None) -
     return [*steps, *write_help(layout, facts.program, facts.host.shells)]
 
 
-def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iterator[Step]:
-    settings, program, host, service = choices.settings, facts.program, facts.host, facts.service
+def _prerequisites(facts: Facts, settings: Settings) -> Iterator[Step]:
+    program, service = facts.program, facts.service
     layout, token = settings.layout, credentials.split_token(facts.request.token)[0]
     if facts.k3s and facts.k3s.must_install and facts.sets_up_k3s:
-        yield k3s_setup.fetch_installer(facts)
-    with_regexp = facts.command is Command.INSTALL and not host.is_bundle
-    for extra in missing_extras(settings, host.optional_modules, with_regexp=with_regexp):
-        yield install_extra(program, extra, host.environment)
-    yield Step(f"create the user {layout.name} and {layout.state}", partial(credentials.create_user, layout, program))
+        yield k3s_script.fetch_installer(facts)
+    yield from credentials.user_steps(layout, program)
     if service.has_data and service.token and (token or not service.has_token_file):
         token = service.first_token if token == service.first_token != "" else service.token
     yield from credentials.credential_steps(settings, token, has_token=service.has_token_file)
+
+
+def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iterator[Step]:
+    settings, layout, program, host = choices.settings, choices.settings.layout, facts.program, facts.host
+    with_regexp = facts.command is Command.INSTALL and not host.is_bundle
+    for extra in missing_extras(settings, host.optional_modules, with_regexp=with_regexp):
+        yield install_extra(program, extra, host.environment)
     yield from copy_steps
     if choices.translation.s3_ca:
         yield write(s3_ca_file(layout), choices.translation.s3_ca)
-    yield credentials.environment_step(settings, choices.variables)
+    yield from credentials.environment_steps(settings, choices.variables)
     if host.has_systemd:
         is_upgrade = facts.command is not Command.SET and not facts.request.flags
         yield Step(
-            f"create the server's directories, and check that {layout.name} can use all paths",
+            f"check that {layout.name} can use all paths, and create any missing directory",
             lambda: prepare_paths(server_paths(settings), layout.name, is_upgrade=is_upgrade),
+            is_change=False,
         )
     check = partial(_check, settings, program, choices.variables)
-    yield Step("check the settings with `dqlite-py server --check-config`", check)
+    yield Step("check the settings with `dqlite-py server --check-config`", check, is_change=False)
 
 
 def _check(settings: Settings, program: Program, variables: Mapping[str, str]) -> None:
@@ -127,6 +133,8 @@ def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
     settings, layout, program = choices.settings, choices.settings.layout, facts.program
     following_flags = settings.command_line.only(FOLLOWING_FLAGS).words
     yield write(layout.record_file, layout.record(settings.port, settings.address, following_flags))
+    inherited = "".join(f"{name}\n" for name in inherited_names(facts))
+    yield write(layout.inherited_file, inherited) if inherited else remove(layout.inherited_file)
     yield write(layout.flags_file, settings.saved.as_text())
     yield write(layout.defaults_file, units.defaults_script(settings))
     yield write(layout.wrapper, units.wrapper_script(layout, program), 0o755)
@@ -149,18 +157,24 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
     if has_k3s := facts.sets_up_k3s or facts.service.has_k3s:
         yield from (write(layout.unit_directory / name, text) for name, text in units.address_units(settings).items())
         proxy = partial(units.proxy_unit, settings, facts.program)  # k3s needs it while the server restarts
-        yield update_unit(layout.unit_directory / PROXY_UNIT, proxy, may_restart=may_run)
-    yield run("systemctl", "daemon-reload")
+        yield from unit_steps.update_unit(layout.unit_directory / PROXY_UNIT, proxy, may_restart=may_run)
+    yield unit_steps.reload_units(layout.unit)
     if activation in (Activation.ENABLE, Activation.START):
-        yield run("systemctl", "enable", "--quiet", layout.unit)
+        yield unit_steps.enable(layout.unit)
     if not may_run:
         return
     if has_k3s and activation is Activation.START:
-        yield run("systemctl", "start", PROXY_UNIT)
+        yield unit_steps.start(PROXY_UNIT)
     verb = "restart" if activation is Activation.START else "try-restart"
     timeout_s = PACKAGE_READY_TIMEOUT_S if facts.command is Command.UPGRADE else None
-    yield Step(f"run systemctl {verb} {layout.unit}", partial(_restart, layout, verb, timeout_s))
-    yield Step("remove the copies of a backup that the server has restored", partial(_remove_copies, settings))
+    apply, inputs = partial(_restart, layout, verb, timeout_s), partial(server_inputs, settings, facts.program)
+    is_forced = facts.command is Command.UPGRADE or not facts.service.has_data
+    yield unit_steps.restart(layout.unit, apply, inputs, verb=verb, is_forced=is_forced)
+    yield Step(
+        "remove the copies of a backup that the server has restored",
+        partial(delete, *restore.copies(layout)),
+        is_needed=lambda: settings.has_data and any(map(os.path.lexists, restore.copies(layout))),
+    )
 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
@@ -186,8 +200,3 @@ def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
         if layout.join_marker.exists():  # the join is withdrawn, which removes the unit
             outlook = "Fix the cause, and repeat the command"
         raise StartRefused(reason=f"{layout.unit} failed to start{cause}. {outlook}") from None
-
-
-def _remove_copies(settings: Settings) -> None:
-    if settings.has_data:
-        delete(*restore.copies(settings.layout))

@@ -18,6 +18,7 @@ from dqlite_py.cli.installer.dependencies import missing_extras
 from dqlite_py.cli.installer.facts import Cluster, Facts
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.k3s import K3s, is_true
+from dqlite_py.cli.installer.k3s_release import NODES_PREFIX, SERVER_LABEL, release_of_servers
 from dqlite_py.cli.installer.k3s_state import RECORD_KEY, DatastoreClient, parse_record
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
@@ -37,7 +38,6 @@ from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
 _API_SERVERS_PREFIX: Final = kubernetes.prefix_of("masterleases")  # each key ends in an address
-_SERVER_LABEL: Final = b"node-role.kubernetes.io/control-plane"
 _NODE_PASSWORD_FILE: Final = Path("/etc/rancher/node/password")
 _HEARTBEAT_WAIT_S: Final = 15.0  # a kubelet renews its Lease every 10 s
 
@@ -61,7 +61,8 @@ def read_backup(facts: Facts) -> Cluster:
     parent = str(next(filter(Path.is_dir, (settings.data_directory, *settings.data_directory.parents))))
     with storage.translate_os_errors(f"cannot write to {parent}"), source.open_snapshot(parent) as snapshot:
         snapshot.verify()
-        values = read_keys(snapshot, (kubernetes.K3S_BOOTSTRAP_PREFIX, _API_SERVERS_PREFIX, RECORD_KEY), parent)
+        prefixes = (kubernetes.K3S_BOOTSTRAP_PREFIX, _API_SERVERS_PREFIX, RECORD_KEY, NODES_PREFIX)
+        values = read_keys(snapshot, prefixes, parent)
 
     def keys_below(prefix: bytes) -> list[str]:
         return [key.decode(errors="replace") for key in values if key.startswith(prefix)]
@@ -74,7 +75,10 @@ def read_backup(facts: Facts) -> Cluster:
     running = _running_servers(facts, [f"https://{host}:{port}" for host in hosts])
     peer_urls = tuple(f"https://{host}:{port + 1}" for host in hosts)
     has_token = bool(facts.request.token or facts.service.token)  # a new one would be refused there for ever
-    return Cluster(k3s=state, running_old_servers=running, old_peer_urls=peer_urls if has_token else ())
+    release = release_of_servers(value for key, value in values.items() if key.startswith(NODES_PREFIX))
+    return Cluster(
+        k3s=state, k3s_release=release, running_old_servers=running, old_peer_urls=peer_urls if has_token else ()
+    )
 
 
 def _running_servers(facts: Facts, urls: Sequence[str]) -> tuple[str, ...]:
@@ -104,7 +108,7 @@ def take_over_node(client: DatastoreClient, k3s: K3s) -> None:
         return
     name = (k3s.value("node-name") or os.uname().nodename).lower()
     password = kubernetes.key_of("secrets", f"{name}.node-password.k3s", "kube-system")
-    if _SERVER_LABEL not in _read(client, kubernetes.key_of("nodes", name)) or not _read(client, password):
+    if SERVER_LABEL.encode() not in _read(client, kubernetes.key_of("nodes", name)) or not _read(client, password):
         return
     say(f"Checking that the server that had the node name {printable(name)} is gone")
     lease = kubernetes.key_of("leases", name, "kube-node-lease")

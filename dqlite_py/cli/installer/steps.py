@@ -9,14 +9,15 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from stat import S_IMODE
 
 from dqlite_py.cli.installer.debian_policy import POLICY_PROGRAM, is_forbidden
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import UMASK
-from dqlite_py.errors import StartRefused
+from dqlite_py.cli.installer.report import current_report
+from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.disk import atomic_write
 
 
@@ -27,24 +28,49 @@ class Step:
     description: str
     apply: Callable[[], object]
     details: Callable[[], str] = str  # a dry run prints them below the description
+    is_needed: Callable[[], bool | str] = lambda: True  # it may read the machine, and return the reason as text
+    is_change: bool = True  # False for a check, and for housekeeping that does not affect the service
+    files: Sequence[Path] = ()  # those that it writes
+    unit: str = ""  # the one that it starts or restarts
 
 
 def carry_out(plan: Iterable[Step], *, is_dry_run: bool) -> None:
-    """Apply the steps in order, or only print them. Raises StartRefused at the first failure."""
+    """Apply the needed steps in order, or only print them. Raises StartRefused at the first failure."""
     os.umask(UMASK)
+    report = current_report()
     for step in plan:
-        if is_dry_run:
-            details = textwrap.indent(step.details(), "    ", lambda _: True)
-            say(f"+ {step.description}\n{details}".removesuffix("\n"))
+        if not (need := _need(step)):
             continue
-        try:
-            step.apply()
-        except OSError as error:
-            action = step.description.partition("\n")[0]
-            place = f" ({error.filename})" if error.filename and str(error.filename) not in action else ""
-            raise StartRefused(
-                reason=f"failed to {action}: {error.strerror or error}{place}. Fix the cause and repeat the command"
-            ) from error
+        reason = f", because {need}" if isinstance(need, str) else ""
+        if is_dry_run:
+            details = step.details()
+            say(f"+ {step.description}{reason}\n{textwrap.indent(details, '    ', lambda _: True)}".removesuffix("\n"))
+            report.planned_files |= dict.fromkeys(map(str, step.files), details or step.description)
+        else:
+            _apply(step)
+        if step.is_change:
+            report.changes.append(f"{step.description}{reason}")
+        if step.unit:
+            report.restarts.append(step.unit)
+
+
+def _need(step: Step) -> bool | str:
+    """A step is needed if that is in doubt, as in a dry run without root. Applying it reports a real obstacle."""
+    try:
+        return step.is_needed()
+    except (OSError, ImportError, DqliteError):
+        return True
+
+
+def _apply(step: Step) -> None:
+    try:
+        step.apply()
+    except OSError as error:
+        action = step.description.partition("\n")[0]
+        place = f" ({error.filename})" if error.filename and str(error.filename) not in action else ""
+        raise StartRefused(
+            reason=f"failed to {action}: {error.strerror or error}{place}. Fix the cause and repeat the command"
+        ) from error
 
 
 def say(text: str) -> None:
@@ -54,6 +80,7 @@ def say(text: str) -> None:
 
 def warn(text: str) -> None:
     """Print a warning on standard error."""
+    current_report().warnings.append(text)
     print(f"warning: {text}", file=sys.stderr, flush=True)
 
 
@@ -107,7 +134,7 @@ def optional(step: Step) -> Step:
         except (OSError, StartRefused) as error:
             warn(f"cannot {step.description}, which the service does not need: {getattr(error, 'reason', error)}")
 
-    return Step(step.description, apply, step.details)
+    return replace(step, apply=apply, is_change=False)
 
 
 def write_file(path: Path, text: str, mode: int = 0o644, owner: str = "") -> None:
@@ -126,20 +153,10 @@ def write(path: Path, content: str | Callable[[], str], mode: int = 0o644) -> St
     def render() -> str:
         return content if isinstance(content, str) else content()
 
-    return Step(f"write {path}", lambda: write_file(path, render(), mode), render)
+    def differs() -> bool:
+        return path.read_bytes() != os.fsencode(render()) or S_IMODE(path.stat().st_mode) != mode
 
-
-def update_unit(path: Path, render: Callable[[], str], *, may_restart: bool) -> Step:
-    """Return the step that writes a unit, and restarts it only if it runs and has changed."""
-
-    def apply() -> None:
-        is_outdated = read_text(path) not in ("", render())
-        write_file(path, render())
-        if is_outdated and may_restart:
-            execute(["systemctl", "daemon-reload"])
-            execute(["systemctl", "try-restart", path.name])
-
-    return Step(f"write {path}", apply, render)
+    return Step(f"write {path}", lambda: write_file(path, render(), mode), render, differs, files=[path])
 
 
 def delete(*paths: Path) -> None:
@@ -153,4 +170,8 @@ def delete(*paths: Path) -> None:
 
 def remove(*paths: Path) -> Step:
     """Return the step that deletes files and directories."""
-    return Step(f"remove {' '.join(map(str, paths))}", partial(delete, *paths))
+
+    def exists() -> bool:
+        return any(os.path.lexists(path) or str(path) in current_report().planned_files for path in paths)
+
+    return Step(f"remove {' '.join(map(str, paths))}", partial(delete, *paths), is_needed=exists)

@@ -16,7 +16,7 @@ from dqlite_py.cli.installer.flags import Flags, name_of
 from dqlite_py.cli.installer.installed import PROXY_CACHE_FILE
 from dqlite_py.cli.installer.k3s import K3S_UNIT
 from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, Layout, Program
-from dqlite_py.cli.installer.paths import ServerPaths, resolved, server_paths
+from dqlite_py.cli.installer.paths import ServerPaths, resolved, server_inputs, server_paths
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.unit_syntax import find_commands, split_words, unquoted
 from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
@@ -114,6 +114,12 @@ def resume_command(layout: Layout, program: Program) -> str:
     return f"{unit_word(program.python)} -I -m dqlite_py.cli.provision --resume {layout.settings}"
 
 
+def start_record_directive(unit: str, program: Program, inputs: Iterable[Path]) -> str:
+    """Return the directive that records the files with which a unit starts. Its failure does not affect the unit."""
+    arguments = " ".join(map(unit_argument, (unit, *inputs)))
+    return f"ExecStartPre={unit_word(f'-+{program.python}')} -I -m dqlite_py.cli.installer.start_record {arguments}"
+
+
 def _backoff(layout: Layout) -> str:
     """Return the directives that delay a start after repeated failures.
 
@@ -144,6 +150,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=notify
 {_backoff(layout)}{waiting}
+{start_record_directive(layout.unit, program, server_inputs(settings, program))}
 ExecStart={command_line(settings, program)}
 ExecReload=/bin/kill -HUP $MAINPID
 EnvironmentFile=-{layout.environment_file}

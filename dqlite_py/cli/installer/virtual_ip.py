@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 from typing import Final
 
+from dqlite_py.cli.installer import unit_steps
 from dqlite_py.cli.installer.credentials import system_tool
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s
@@ -17,7 +19,7 @@ from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIR
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.ownership import STRANGERS
 from dqlite_py.cli.installer.removal import is_systemd_running, remove_unit_files
-from dqlite_py.cli.installer.steps import Step, carry_out, execute, is_skipped_by_policy, run, update_unit, warn, write
+from dqlite_py.cli.installer.steps import Step, carry_out, execute, is_skipped_by_policy, run, warn, write
 from dqlite_py.cli.installer.units import unit_argument, unit_word
 from dqlite_py.cli.service_unit import is_service_running
 from dqlite_py.errors import DqliteError, StartRefused
@@ -117,23 +119,27 @@ def virtual_ip_steps(
     path = layout.unit_directory / VIRTUAL_IP_UNIT
     text = _unit(program, [keepalived, ip_address(address), api_url, k3s_server_directory])
     # Stopping comes first, so that a repeated run never finds new settings beside an old process.
-    yield Step(f"stop {VIRTUAL_IP_UNIT} if its settings change", partial(_stop_if_different, path, text))
+    stop = run("systemctl", "stop", VIRTUAL_IP_UNIT)
+    yield replace(stop, is_needed=lambda: read_text(path) not in ("", text) and is_systemd_running(), unit=path.name)
     yield write(path, text)
-    yield run("systemctl", "enable", "--quiet", VIRTUAL_IP_UNIT)
-    yield Step(f"run systemctl start {VIRTUAL_IP_UNIT}", partial(_start, layout))
+    yield unit_steps.enable(VIRTUAL_IP_UNIT)
+    yield unit_steps.start(VIRTUAL_IP_UNIT, partial(_start, layout))
 
 
-def update_virtual_ip(k3s: K3s, keepalived: str, layout: Layout, program: Program, *, may_restart: bool) -> Step:
-    """Return the step that updates the unit, which stays stopped or disabled if the operator has left it so."""
+def update_virtual_ip(
+    k3s: K3s, keepalived: str, layout: Layout, program: Program, *, may_restart: bool
+) -> Iterator[Step]:
+    """Yield the steps that update the unit, which stays stopped or disabled if the operator has left it so."""
     render = partial(_unit, program, [keepalived, ip_address(k3s.virtual_ip), k3s.api_url, k3s.server_directory])
-    return update_unit(layout.unit_directory / VIRTUAL_IP_UNIT, render, may_restart=may_restart)
+    return unit_steps.update_unit(layout.unit_directory / VIRTUAL_IP_UNIT, render, may_restart=may_restart)
 
 
 def remove_virtual_ip(layout: Layout) -> Iterator[Step]:
     """Yield the steps that release the address and remove the unit, if there is one."""
     yield Step(
-        f"remove {VIRTUAL_IP_UNIT} if it exists",
+        f"remove {VIRTUAL_IP_UNIT}",
         lambda: carry_out(remove_unit_files(layout, VIRTUAL_IP_UNIT), is_dry_run=False),
+        is_needed=(layout.unit_directory / VIRTUAL_IP_UNIT).exists,
     )
 
 
@@ -165,11 +171,6 @@ ProtectHome=read-only
 [Install]
 WantedBy=multi-user.target
 """
-
-
-def _stop_if_different(path: Path, text: str) -> None:
-    if read_text(path) not in ("", text) and is_systemd_running():
-        execute(["systemctl", "stop", path.name])
 
 
 def _start(layout: Layout) -> None:

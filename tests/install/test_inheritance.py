@@ -1,0 +1,185 @@
+"""The settings and the release of k3s that a joining machine takes from its cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from dqlite_py.cli.installer import k3s_script
+from dqlite_py.cli.installer.facts import Facts
+from dqlite_py.cli.installer.flags import name_of
+from dqlite_py.cli.installer.inheritance import inherit, inherit_less, omission_warnings
+from dqlite_py.cli.installer.k3s import derived_secret
+from dqlite_py.cli.installer.k3s_release import release_of_servers
+from dqlite_py.cli.installer.operations import find_fault
+from dqlite_py.cli.installer.steps import carry_out
+from dqlite_py.config import load
+from dqlite_py.config.inheritance import Offer
+from dqlite_py.server.offer import read_offer
+from harness import released
+from harness.systemd.machine import INSTALL, SystemdMachine, booted
+from tests.install import services
+from tests.install.roots import SYSTEMD_MACHINES
+from tests.install.situations import JOIN, TOKEN, Situation, running_cluster
+from tests.operators.k3s import node
+
+OLD, NEW = "v1.9.5+k3s1", "v1.35.1+k3s1"
+VALUES = {
+    "heartbeat-interval": ["50", "150", "500"],
+    "election-timeout": ["500", "1000", "5000"],
+    "quota-backend-bytes": ["100000000", "8000000000"],
+    "snapshot-schedule": ["@daily", "@hourly"],
+    "snapshot-retention": ["3", "9"],
+    "snapshot-mirror": ["/mnt/a", "/mnt/b"],
+    "watch-progress-notify-interval": ["5s", "2s"],
+}
+BUCKET = {"snapshot-schedule": "@daily", "snapshot-dir": "s3://backups/edge"}
+KEYS = {"AWS_ACCESS_KEY_ID": "hidden-id", "AWS_SECRET_ACCESS_KEY": "hidden-key"}
+
+
+def joining(offer: Offer, words: str = "", **environment: str) -> Facts:
+    cluster = replace(running_cluster(derived_secret(TOKEN), {}), offer=offer, k3s_release=OLD)
+    return Situation(f"{JOIN} {words}", cluster=cluster, environment=environment).facts()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_each_offered_flag_is_overridden_inherited_or_named_and_fails_no_join(seed: int) -> None:
+    random, outcomes = Random(seed), set()
+    for _ in range(60):
+        offered, given = ({name: random.choice(VALUES[name]) for name in random.sample([*VALUES], n)} for n in (5, 2))
+        before = joining(Offer(offered), " ".join(["--k3s", *(f"--{name}={value}" for name, value in given.items())]))
+        if find_fault(before):
+            continue
+        after = inherit(before, find_fault)
+        assert find_fault(after) == "", (offered, given)
+        named = " ".join(omission_warnings(after))
+        for name, value in (offered | given).items():
+            is_used = after.settings.flags.value(name) == value
+            assert is_used != (f"service set --{name}={value}`" in named), (offered, given)
+            assert is_used or (name in ("heartbeat-interval", "election-timeout") and name not in given)
+            outcomes.add(is_used)
+    assert outcomes == {True, False}
+
+
+def test_a_bucket_is_inherited_only_with_the_secrets_that_the_offer_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.environ", KEYS | {"AWS_REGION": "edge-1"})
+    offer = read_offer(load(BUCKET | {"token": "hidden" * 8, "name": "hidden"}, {}, {}, checks_data_dir=False))
+    assert "hidden" not in repr(offer)
+    lacking = inherit(joining(offer), find_fault)
+    assert lacking.inheritance.flags.words == ("--snapshot-schedule=@daily",)
+    (warning,) = omission_warnings(lacking)
+    assert "AWS_SECRET_ACCESS_KEY=... AWS_REGION=edge-1 dqlite-py service set --snapshot-dir=s3://" in warning
+    complete = inherit(joining(offer, **KEYS), find_fault)
+    assert (complete.settings.uses_bucket, complete.inheritance.variables) == (True, {"AWS_REGION": "edge-1"})
+
+
+@pytest.mark.parametrize(
+    ("words", "names"),
+    [
+        ("--witness", ["election-timeout"]),
+        ("--snapshot-schedule=", ["election-timeout", "auto-compaction-mode", "auto-compaction-retention"]),
+        ("--snapshot-changes=1m --auto-compaction-retention=1", ["election-timeout", "snapshot-schedule"]),
+    ],
+)
+def test_no_inherited_flag_changes_the_meaning_of_a_given_one(words: str, names: list[str]) -> None:
+    flags = {"election-timeout": "3000", "snapshot-schedule": "@daily", "snapshot-history": "48h", "name": "n1"}
+    offer = Offer(flags | {"auto-compaction-mode": "revision", "auto-compaction-retention": "9000"})
+    assert [*map(name_of, inherit(joining(offer, words), find_fault).inheritance.flags)] == names
+
+
+def test_a_failed_preparation_gives_up_the_destinations_before_the_encryption() -> None:
+    facts = inherit(joining(Offer(BUCKET | {"snapshot-recipients": "age1key"})), lambda _: "")
+    while reduced := inherit_less(facts, "pip failed"):
+        facts = reduced
+    assert [*map(name_of, facts.inheritance.omitted)] == ["snapshot-dir", "snapshot-recipients", "snapshot-schedule"]
+
+
+def test_the_release_is_that_of_most_servers() -> None:
+    others = [node(NEW, "agent"), node(NEW, "agent"), node("v0.0.0-master"), b"k8s:enc:aescbc:v1:key:x", node(NEW)[:-9]]
+    assert release_of_servers(others) == ""
+    assert release_of_servers([*others, node(NEW), node(OLD), node(OLD)]) == OLD
+    assert release_of_servers([node(OLD), node(NEW)]) == NEW
+
+
+@pytest.mark.parametrize(
+    ("variables", "failures", "installed"),
+    [
+        ({}, 0, OLD),
+        ({}, 2, OLD),
+        ({}, 3, ""),
+        ({"INSTALL_K3S_VERSION": NEW}, 0, NEW),
+        ({"INSTALL_K3S_CHANNEL": "x"}, 0, ""),
+    ],
+)
+def test_the_script_installs_the_clusters_release_unless_it_is_unavailable_or_overridden(
+    variables: dict[str, str], failures: int, installed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    facts, calls = joining(Offer(), "--k3s", **variables), tmp_path / "calls"
+    monkeypatch.setattr(type(facts.settings.layout), "settings", tmp_path)
+    script = f'echo "$INSTALL_K3S_VERSION" >>{calls}; [ $(wc -l <{calls}) -gt {failures} ]'
+    k3s_script.script_copy(facts.settings.layout).write_text(script)
+    carry_out(k3s_script.run_installer(facts), is_dry_run=False)
+    assert calls.read_text().splitlines() == [*[OLD] * failures, installed]
+
+
+def test_each_variable_of_an_installed_k3s_is_in_effect_or_named_without_its_value() -> None:
+    used = {"INSTALL_K3S_VERSION": OLD, "INSTALL_K3S_EXEC": "--disable traefik", "K3S_NODE_NAME": "a", "K3S_TOKEN": "b"}
+    ignored = dict.fromkeys(("INSTALL_K3S_CHANNEL", "K3S_AGENT_TOKEN", "K3S_DATASTORE_ENDPOINT"), "hidden")
+    facts = joining(Offer(), "--k3s", **used, **ignored)
+    local = replace(
+        facts.k3s, release=OLD, command=("k3s", "server", "--disable", "traefik"), variables={"K3S_NODE_NAME": "a"}
+    )
+    text = "\n".join(k3s_script.variable_warnings(replace(facts, k3s=local)))
+    assert (re.findall("ignores (.*?), because", text), "hidden" in text) == ([*ignored], False)
+    (text,) = k3s_script.variable_warnings(joining(Offer(), **used))
+    assert all(name in text for name in used)
+
+
+def saved(machine: SystemdMachine) -> set[str]:
+    return {word for word in machine.check_output("cat /etc/dqlite-py/flags").split() if "--server" not in word}
+
+
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.requires(*SYSTEMD_MACHINES)
+def test_a_join_takes_the_current_settings_that_work_on_its_machine_and_keeps_them(tmp_path: Path) -> None:
+    join, mount = f"--server https://10.0.0.1:2379 {services.TOKEN}", "mount --mkdir -t tmpfs share /mnt/share"
+    tuning = {"--election-timeout=4000", "--snapshot-schedule=@daily"}
+    share, mirror = "--snapshot-dir=/mnt/share/k3s", "--snapshot-mirror=/var/backups/k3s"
+    with booted(3, tmp_path) as (first, second, third):
+        for machine in (first, second):
+            machine.check_output(mount)
+        first.install_successfully(f"--cluster-init {services.TOKEN} --snapshot-retention 7")
+        first.check_output(f"dqlite-py service set {' '.join(tuning)} {share} {mirror}")
+
+        second.install_successfully(f"{join} --snapshot-retention 2")
+        assert saved(second) == {*tuning, share, mirror, "--snapshot-retention=2"}
+        assert json.loads(second.check_output(f"{INSTALL} --snapshot-retention 2 {join} -o json"))["changes"] == []
+        second.check_output(f"dqlite-py service set --unset snapshot-mirror && {INSTALL} {join}")
+        assert saved(second) == {*tuning, share}
+
+        third.check_output("mkdir -p /var/backups/k3s")  # only root can write there
+        commands = re.findall("is not inherited.*run `(.*)`", third.install_successfully(join))
+        assert saved(third) == {*tuning, "--snapshot-retention=7"}
+        third.check_output(" && ".join([mount, "rmdir /var/backups/k3s", *commands]))
+        assert saved(third) == saved(first) - {"--cluster-init"}
+
+
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.requires(*SYSTEMD_MACHINES)
+def test_a_join_through_the_previous_release_says_that_it_inherits_nothing(tmp_path: Path) -> None:
+    with booted(2, tmp_path) as (old, new):
+        for machine in (old, new):
+            machine.link_program()
+        services.use_released_program(old, released.FIFTH)
+        old.check_output(f"{INSTALL.replace('/srv/dqlite_py', '/opt/released')} --cluster-init {services.TOKEN}")
+        assert "inherits no" in new.check_output(f"{INSTALL} --server https://10.0.0.1:2379 {services.TOKEN}")
+        services.use_current_program(old)
+        restarts = [json.loads(old.check_output(f"{INSTALL} -o json"))["restarts"] for _ in range(2)]
+        assert restarts == [["dqlite-py.service"], []]
