@@ -120,6 +120,8 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
             report.list_missing(log, side, [selection])
     for _, along in groupby(deleted_along(log, undos), partial(_side_of, period or ALWAYS)):
         report.list_missing(log, along)
+    for undo in undos if period and options.replace else ():
+        _name_newer_keys(log, undo)
     unchanged = [one for one in absent if not _offer_versions(log, one, period or ALWAYS)]
     if undos:
         report.finish()
@@ -129,6 +131,15 @@ def _undo(past: Past, selections: Sequence[Selection]) -> None:
         raise RestoreRefused(
             reason=f"found no deletion of {absent[0]}. To undo an overwrite, run one of the commands above"
         )
+
+
+def _name_newer_keys(log: ChangeLog, undo: Undo) -> None:
+    """Name the overwritten keys that have no version from before the period, and so stay as they are."""
+    overwrites = (one for one in log.changes(undo.period) if not (one.is_deletion or one.is_missing))
+    later = {one.key: one for one in overwrites if one.edited >= undo.period.first and undo.selection.matches(one.key)}
+    for key, one in later.items():
+        if not undo.versions.keyspace.get(key):
+            say(f"{label_of(log, one)} is newer than the period's first change, so its overwrite is not undone.")
 
 
 def _side_of(period: Span, change: Change) -> int:
