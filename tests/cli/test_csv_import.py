@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from itertools import permutations
 from pathlib import Path
 
 import click
@@ -110,6 +111,27 @@ def test_a_quoted_cell_with_tabs_and_lines_is_kept_unless_they_form_rows(tmp_pat
     assert second_column(tmp_path, f'a\tb\n1\t"{code}"\n') == ("TEXT", [code])
     (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {}).notes
     assert "line 2" in note
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "expected"),
+    [
+        ("b", "7 7.00 8.25", "REAL"),
+        ("b", "7 7.0 8.25", "REAL"),
+        ("b", "2.5 2.50 3.05", "REAL"),
+        ("b", "2.5 2.50 -1", "REAL"),
+        ("conversion", "7 7.0", "REAL"),
+        ("UNIT_PRICES", "2.5 2.50", "REAL"),
+        ("release fee", "2.5 2.50", "REAL"),
+        ("b", "3.1 3.10 4", "TEXT"),
+        ("OSVersion", "22.04 22.1 22.10", "TEXT"),
+        ("price list version", "2 2.0", "TEXT"),
+    ],
+)
+def test_two_spellings_of_a_number_stay_text_only_if_they_may_be_versions(tmp_path, name, cells, expected):
+    for order in permutations(cells.split()):
+        content = f"a,{name}\n" + "".join(f"x,{cell}\n" for cell in order)
+        assert second_column(tmp_path, content) == (expected, list(order))
 
 
 def test_a_value_that_was_rounded_to_negative_zero_stays_a_number(tmp_path):

@@ -119,7 +119,7 @@ def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
                 number, text = numbers.ambiguous
                 sheet.notes.append(f"{name!r} stays text, because {text} in line {number} is ambiguous")
             elif numbers.merged and Form.TEXT not in numbers.examples and numbers.sql_type(sheet.separator) == "TEXT":
-                sheet.notes.append(f"{name!r} stays text, because {' and '.join(numbers.merged)} would be one number")
+                sheet.notes.append(f"{name!r} stays text, because {' and '.join(numbers.merged)} may be two versions")
             sheet.column_types.append(declared[name.lower()] if columns else numbers.sql_type(sheet.separator))
     except InvalidInput as error:
         raise click.ClickException(f"{path}: {error}") from None
@@ -216,7 +216,7 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
 def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
     """Classify the cells of each column, and note unusual rows. Raises InvalidInput if a row is too long."""
     width = len(sheet.column_names)
-    columns = [ColumnNumbers(width) for _ in range(width)]
+    columns = [ColumnNumbers(name, width) for name in sheet.column_names]
     short_rows = first_short_line = first_spanning_line = 0
     for row_number, (number, cells) in enumerate(sheet.rows(), 1):
         if any(cells[width:]):

@@ -2,6 +2,8 @@
 
 2.500 is 2.5 in English and 2500 in German, and 2,500 is the reverse. Such a cell counts as a number
 only if the rest of the file, or the type of an existing column, shows that its mark is a decimal mark.
+
+1.3 and 1.30 are one price, but two versions. The name of their column decides, or else its other cells.
 """
 
 from __future__ import annotations
@@ -46,6 +48,12 @@ _ANY_FORM: Final = re.compile("|".join(f"(?P<{form.name}>{pattern})" for form, p
 _DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_OR_THOUSANDS})
 _PLAIN_NUMBERS: Final = _DOUBTFUL_POINTS | {Form.INTEGER, Form.POINT}
 _COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
+_VERSION: Final = re.compile(rf"{_WHOLE}(?:\.{_WHOLE})?")
+_WORD: Final = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_VERSION_WORDS: Final = frozenset({"version", "ver", "release", "revision", "firmware"})
+_QUANTITY_WORDS: Final = frozenset(
+    {"price", "cost", "amount", "total", "sum", "balance", "fee", "tax", "rate", "quantity", "weight", "score"}
+)
 
 
 class Example(NamedTuple):
@@ -64,14 +72,22 @@ def form_of(cell: str) -> Form:
     return form
 
 
+def _names_versions(column_name: str) -> bool | None:
+    """Return True for a name such as appVersion, False for one such as unit_price, and None for any other."""
+    words = [word.lower().removesuffix("s") for word in _WORD.findall(column_name)]
+    known = [word for word in words if word in _VERSION_WORDS or word in _QUANTITY_WORDS]
+    return known[-1] in _VERSION_WORDS if known else None
+
+
 class ColumnNumbers:
     """The forms of the cells in one column, from which its type follows."""
 
-    def __init__(self, column_count: int) -> None:
+    def __init__(self, name: str, column_count: int) -> None:
         self.examples: dict[Form, Example] = {}
         self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
         self.suggests_thousands = False  # other cells speak against a decimal mark in that cell
-        self.merged: tuple[str, str] | None = None  # two cells that are the same number, such as 1.3 and 1.30
+        self.merged: tuple[str, str] | None = None  # two versions that are the same number, such as 1.3 and 1.30
+        self._has_versions = _names_versions(name)  # None while that is possible
         self._loses_text_as_real = False
         self._cell_by_number: dict[float, str] = {}
         self._max_numbers = MAX_REMEMBERED_NUMBERS // column_count
@@ -84,13 +100,19 @@ class ColumnNumbers:
                 self.examples[form] = Example(line_number, cell)
             if form is not Form.TEXT and (len(cell) > MAX_REAL_DIGITS or cell[0] == "+"):
                 self._loses_text_as_real |= cell[0] == "+" or sum(map(str.isdigit, cell)) > MAX_REAL_DIGITS
-            if form in _PLAIN_NUMBERS and self.merged is None and not self._loses_text_as_real:
-                self._compare_with_earlier(cell)
+            if form in _PLAIN_NUMBERS and self._has_versions is not False and not self._loses_text_as_real:
+                self._look_for_versions(cell)
+
+    def _look_for_versions(self, cell: str) -> None:
+        if not (self._has_versions or _VERSION.fullmatch(cell)):  # such as 10.00, 0.05 or -1.5
+            self._has_versions, self.merged = False, None
+        elif self.merged is None and (self._has_versions or "." in cell):  # 10 beside 10.0 suggests no version
+            self._compare_with_earlier(cell)
 
     def _compare_with_earlier(self, cell: str) -> None:
         known = self._cell_by_number
         earlier = known.get(number := float(cell), cell)
-        if earlier.lstrip("-") != cell.lstrip("-"):  # rounding produces -0.0 beside 0.0
+        if earlier != cell:
             self.merged = earlier, cell
         elif len(known) < self._max_numbers:
             known[number] = cell
