@@ -101,6 +101,7 @@ class AdminHandlers:
             conflicts=[pb.Conflict(**one._asdict()) for one in self.list_conflicts()],
             others=_peer_messages(replica),
             members=map(_listed_member, replica.members()),
+            former_members=map(_listed_member, replica.former_members()),
             files=[
                 pb.DatedFile(
                     port=item.port, kind=item.kind, name=item.name, begins_s=item.not_before_s, ends_s=item.not_after_s

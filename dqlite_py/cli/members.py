@@ -9,14 +9,20 @@ from typing import Any
 import click
 
 from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.cli.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    ServerTarget,
+    connection_and_output_options,
+    parse_endpoints,
+)
 from dqlite_py.cli.member_compare import compare_command
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import call_on_new_connection, fetch_members, find_member
+from dqlite_py.cli.rpc import UnknownMember, call_on_new_connection, fetch_members, find_member, names_member
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.config.settings import DEFAULT_LEADER_PRIORITY
-from dqlite_py.pb import rpc_pb2
+from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, max_commit_index, member_name
 from dqlite_py.system.escaping import printable
 
@@ -120,13 +126,22 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
     """Remove a member permanently.
 
     The member's server stops, and can join again only with an empty data directory. A member that
-    has never started has no name; use its ID from `dqlite-py member list`.
+    has never started has no name; use its ID from `dqlite-py member list`. The command also succeeds
+    if the member has recently left, for example through `dqlite-py service uninstall --data`.
 
     \b
     Example:
       dqlite-py member remove n3
     """
-    target, entry = find_member(parse_endpoints(endpoints, tls), member)
+    targets = parse_endpoints(endpoints, tls)
+    try:
+        target, entry = find_member(targets, member)
+    except UnknownMember:
+        target, members = fetch_members(targets)
+        if not _has_left(target, member):
+            raise
+        _print(members, output, f"{printable(member)} has already left. {describe_fault_tolerance(members)}")
+        return
     response = call_on_new_connection(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
     _print(
         response.members,
@@ -134,6 +149,15 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
         f"Removed {_name(entry)}. Its server stops, and needs an empty data directory to join again. "
         f"{describe_fault_tolerance(response.members)}",
     )
+
+
+def _has_left(target: ServerTarget, member: str) -> bool:
+    """Return whether a server remembers the removal of the member with this name or id."""
+    try:
+        described = call_on_new_connection(target, admin_pb2.DescribeRequest())
+    except CallRefused:  # etcd lacks this call; the caller reports that the member is unknown
+        return False
+    return bool(member) and any(names_member(member, one.name, one.id) for one in described.former_members)
 
 
 @command.command("promote")

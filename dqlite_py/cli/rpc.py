@@ -153,12 +153,16 @@ def fetch_members(targets: list[ServerTarget]) -> tuple[ServerTarget, list[rpc_p
     return target, sorted(response.members, key=lambda member: member.ID)
 
 
+class UnknownMember(CallRefused):
+    """No current member has the given name or id."""
+
+
 def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, rpc_pb2.Member]:
     """Look up the member whose name or hexadecimal id is ``text``.
 
-    Return the server that supplied the member list, and the member. Raises CallRefused if no member
-    or several members match. If no server responds, raises CallRefused if ``text`` is a valid id,
-    and UsageError otherwise.
+    Return the server that supplied the member list, and the member. Raises UnknownMember if no member
+    matches, and CallRefused if several do. If no server responds, raises CallRefused if ``text`` is a
+    valid id, and UsageError otherwise.
     """
     try:
         target, members = fetch_members(targets)
@@ -169,13 +173,17 @@ def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, r
             unknown = f"cannot look up member {text!r}: {error}"
             raise click.UsageError(unknown) from None
         raise
-    matches = [one for one in members if one.name == text]
-    with suppress(click.UsageError):  # an id may have a 0x prefix or leading zeros
-        member_id = parse_member_id(text)
-        matches += [one for one in members if member_id == one.ID and one not in matches]
+    matches = [one for one in members if names_member(text, one.name, one.ID)]
     if len(matches) == 1:
         return target, matches[0]
     listed = ", ".join(f"{one.ID:x} ({printable(one.name) or 'not started'})" for one in matches or members)
     if matches:
         raise CallRefused(f"{printable(text)} matches several members: {listed}. Use the ID of one")
-    raise CallRefused(f"{printable(text)}: etcdserver: member not found. The members are {listed}")
+    raise UnknownMember(f"{printable(text)}: etcdserver: member not found. The members are {listed}")
+
+
+def names_member(text: str, name: str, member_id: int) -> bool:
+    """Return whether ``text`` is a member's name or its hexadecimal id."""
+    with suppress(click.UsageError):  # an id may have a 0x prefix or leading zeros
+        return text == name or parse_member_id(text) == member_id
+    return False

@@ -230,6 +230,7 @@ class DescribeResponse(_message.Message):
     SQL_EXTENSIONS_FIELD_NUMBER: _builtins.int
     SQL_EXTENSION_MISMATCHES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    FORMER_MEMBERS_FIELD_NUMBER: _builtins.int
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     LEADER_PRIORITIES_FIELD_NUMBER: _builtins.int
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
@@ -300,6 +301,10 @@ class DescribeResponse(_message.Message):
         """All members, ordered by id. Unlike etcd's MemberList, this is also available on a learner."""
 
     @_builtins.property
+    def former_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedMember]:
+        """The removed members that this server remembers, oldest first. Versions before 0.6.0 do not set it."""
+
+    @_builtins.property
     def webhooks(self) -> _containers.RepeatedCompositeFieldContainer[_webhook_pb2.WebhookStatus]: ...
     @_builtins.property
     def leader_priorities(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
@@ -352,6 +357,7 @@ class DescribeResponse(_message.Message):
         sql_extensions: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sql_extension_mismatches: _abc.Iterable[_builtins.str] | None = ...,
         members: _abc.Iterable[Global___ListedMember] | None = ...,
+        former_members: _abc.Iterable[Global___ListedMember] | None = ...,
         webhooks: _abc.Iterable[_webhook_pb2.WebhookStatus] | None = ...,
         leader_priorities: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         backup_settings: Global___BackupSettings | None = ...,
@@ -370,7 +376,7 @@ class DescribeResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_settings", b"backup_settings", "data_age_s", b"data_age_s", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "conflicts", b"conflicts", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "excluded_addresses", b"excluded_addresses", "faults", b"faults", "files", b"files", "held_addresses", b"held_addresses", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "process_id", b"process_id", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_data_age_s", b"_data_age_s", "_last_log_index", b"_last_log_index", "advice_after_move", b"advice_after_move", "auth_enabled", b"auth_enabled", "auth_would_lock_out", b"auth_would_lock_out", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "backup_settings", b"backup_settings", "conflicts", b"conflicts", "data_age_s", b"data_age_s", "database_bytes", b"database_bytes", "databases_near_quota", b"databases_near_quota", "delays", b"delays", "differing_replicas", b"differing_replicas", "disks", b"disks", "excluded_addresses", b"excluded_addresses", "faults", b"faults", "files", b"files", "former_members", b"former_members", "held_addresses", b"held_addresses", "last_log_index", b"last_log_index", "leader_priorities", b"leader_priorities", "members", b"members", "others", b"others", "process_id", b"process_id", "refused_joins", b"refused_joins", "sql_extension_mismatches", b"sql_extension_mismatches", "sql_extensions", b"sql_extensions", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
     _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015

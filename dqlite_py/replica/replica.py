@@ -282,6 +282,10 @@ class Replica:
         """Return the applied member list, ordered by id."""
         return list(self._components.catalog_history.latest.catalog.members)
 
+    def former_members(self) -> list[Member]:
+        """Return the last members whose removal this process has applied or replayed, oldest first."""
+        return list(self._components.catalog_history.former_members)
+
     def member_versions(self) -> dict[int, str]:
         """Return the release that each connected member runs, including this one, by member id."""
         transport, settings = self._components.transport, self._components.settings

@@ -191,6 +191,20 @@ def test_removing_an_unknown_member_lists_the_known_ones(cluster: Cluster, stran
     assert all(f"({name})" in line for name in ("n1", "n2", "n3"))
 
 
+@pytest.mark.dqlite_only
+def test_removing_a_member_that_has_left_succeeds_even_after_a_restart(capsys) -> None:
+    with Cluster(under_test(), size=2) as pair:
+        survivor = pair.start().members[0]
+        endpoint = f"--endpoints={survivor.address.client}"
+        ids = {row["name"]: row["id"] for row in rows(capsys, "member", "list", endpoint)}
+        remaining = rows(capsys, "member", "remove", "n2", endpoint)
+        assert rows(capsys, "member", "remove", ids["n2"], endpoint) == remaining
+        assert survivor.terminate() == 0
+        survivor.start()
+        assert rows(capsys, "member", "remove", "n2", endpoint) == remaining
+        assert main(["member", "remove", "n3", endpoint]) == main(["member", "promote", "n2", endpoint]) == 1
+
+
 def test_a_voter_is_not_promoted(cluster: Cluster, capsys) -> None:
     assert main(["member", "promote", "n2", "--endpoints", cluster.endpoints[0]]) == 1
     assert "voter" in capsys.readouterr().err

@@ -9,6 +9,7 @@ index.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import deque
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ _LEAVING = 4
 # matter.
 _LINEAGE_OF, _PARENT_ID, _BRANCH_INDEX, _LAST_STAMP, _STAMP_COVERS, _AUTO_RESTORE_INDEX = range(1, 7)
 _HALF_BITS = 32
+MAX_FORMER_MEMBERS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,6 +259,8 @@ class CatalogHistory:
 
     def __init__(self, first: CatalogVersion) -> None:
         self._versions = [first]
+        # The catalog keeps only the ids of removed members. These records outlast a trim, but not the process.
+        self.former_members: deque[Member] = deque(maxlen=MAX_FORMER_MEMBERS)
 
     @property
     def latest(self) -> CatalogVersion:
@@ -267,6 +271,7 @@ class CatalogHistory:
         """Record the members and databases (``catalog``) that result from applying the log entry at ``index``."""
         previous = self.latest
         assert index > previous.index
+        self._remember_removals(catalog)
         self._versions.append(CatalogVersion(index, conf_state or previous.conf_state, catalog))
 
     def version_at(self, index: int) -> CatalogVersion:
@@ -295,4 +300,8 @@ class CatalogHistory:
 
     def reset(self, version: CatalogVersion) -> None:
         """Replace the whole history by the members and databases of a just-installed snapshot."""
+        self._remember_removals(version.catalog)
         self._versions = [version]
+
+    def _remember_removals(self, successor: Catalog) -> None:
+        self.former_members.extend(m for m in self.latest.catalog.members if m.id in successor.removed_member_ids)
