@@ -5,7 +5,8 @@ image:
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
-  # By default, Kubernetes pulls the tag latest at every start, and any other tag once.
+  # The default is IfNotPresent for a local name, such as localhost/dqlite-py, and for an installation that
+  # already has that policy. Otherwise, Kubernetes pulls the tag latest at every start, and any other tag once.
   pullPolicy: ""
   # The names of Secrets with credentials for the registry.
   pullSecrets: []

@@ -199,7 +199,29 @@ def test_the_members_get_the_service_account_labels_and_annotations() -> None:
     assert account["annotations"] == values["serviceAccount"]["annotations"]
     assert pod["metadata"]["annotations"] == values["podAnnotations"]
     assert values["podLabels"].items() < pod["metadata"]["labels"].items()
-    assert "imagePullPolicy" not in pod["spec"]["containers"][0]
+
+
+@pytest.mark.parametrize(
+    ("image", "policy"),
+    [
+        ({"repository": "dqlite-py"}, "IfNotPresent"),
+        ({"repository": "localhost/dqlite-py"}, "IfNotPresent"),
+        ({"repository": "localhost/dqlite-py", "pullPolicy": "Always"}, "Always"),
+        ({"repository": "localhost:5000/dqlite-py"}, None),
+        ({"repository": "registry.example.org/dqlite-py"}, None),
+    ],
+)
+def test_an_image_with_a_local_name_needs_no_registry(image: dict[str, str], policy: str | None) -> None:
+    pod = only("StatefulSet", rendered({"image": image}))["spec"]["template"]
+    assert pod["spec"]["containers"][0].get("imagePullPolicy") == policy
+
+
+@pytest.mark.process
+def test_an_upgrade_does_not_begin_to_pull_an_imported_image(cluster: Kubernetes) -> None:
+    upgrade = "helm upgrade --install imported deploy/chart --set image.repository=registry.example.org/a"
+    cluster.shell(f"{upgrade} --set image.pullPolicy=IfNotPresent; {upgrade}")
+    policy = "kubectl get statefulset imported-dqlite-py -o 'jsonpath={..containers[0].imagePullPolicy}'"
+    assert cluster.shell(policy) == "IfNotPresent"
 
 
 @pytest.mark.process

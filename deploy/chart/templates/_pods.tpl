@@ -26,11 +26,24 @@ priorityClassName: {{ quote . }}
 {{- end }}
 {{- end -}}
 
+{{- /*
+Without a policy, Kubernetes pulls the tag latest at every start, which fails for an image that was
+imported into the nodes. Such an image has a local name, or already runs without being pulled.
+*/ -}}
+{{- define "dqlite-py.defaultPullPolicy" -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dqlite-py.name" .) -}}
+{{- $container := dig "spec" "template" "spec" "containers" (list dict) $running | first -}}
+{{- $isLocal := regexMatch "^(localhost/|docker[.]io/library/|[^/]+$)" .Values.image.repository -}}
+{{- if or $isLocal (eq (get $container "imagePullPolicy") "IfNotPresent") -}}
+IfNotPresent
+{{- end -}}
+{{- end -}}
+
 {{- define "dqlite-py.containerSettings" -}}
 {{- $repository := required "set image.repository to the repository to which you pushed the image" .Values.image.repository -}}
 {{- /* A version may contain a plus sign, but a tag may not. */ -}}
 image: {{ printf "%s:%s" $repository (.Values.image.tag | default (replace "+" "-" .Chart.AppVersion)) | quote }}
-{{- with .Values.image.pullPolicy }}
+{{- with .Values.image.pullPolicy | default (include "dqlite-py.defaultPullPolicy" .) }}
 imagePullPolicy: {{ . }}
 {{- end }}
 terminationMessagePolicy: FallbackToLogsOnError
