@@ -128,6 +128,7 @@ nav:
       - limits.md
       - performance.md
       - compatibility.md
+      - changed-results.md
       - older-releases.md
       - changelog.md
   - Concepts:

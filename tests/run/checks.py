@@ -57,6 +57,7 @@ def release_checks(root: Path) -> Checks:
         **_target("k3s", "K3S=--no-nightly", "K3S_STEPS=failover"),
         **_target("jepsen", "SECONDS_A_CELL=30", f"MATRIX={WHOLE_MATRIX}"),
         **_target("diff", "DIFF=--minutes=1 --seed=1"),
+        **_target("compatibility", "COMPATIBILITY=--minutes=1 --seed=100"),
         **_targets("lowest", "alchemy", "kubernetes"),
     }
 
@@ -69,6 +70,7 @@ def nightly_checks(root: Path, seed: int) -> Checks:
         **_target("k3s", "K3S=", "K3S_STEPS="),
         **_target("jepsen", f"MATRIX=--seed={seed} {WHOLE_MATRIX}"),
         **_target("diff", f"DIFF=--seed={seed}"),
+        **_target("compatibility", f"COMPATIBILITY=--minutes=30 --seed={seed}"),
         **_target("sim", f"FIRST_SEED={seed}"),
         **_target("noisy", f"NOISY=--seed={seed}"),
         **_targets("lowest", "alchemy", "kubernetes", "django", "mutants", "surface", "coverage"),
