@@ -43,6 +43,10 @@ def test_a_repetition_restarts_the_member_only_after_a_change(machine: SystemdMa
     }
     machine.check_output("echo DQLITE_PY_LOG_LEVEL=debug >>/etc/dqlite-py/environment")
     assert "/etc/dqlite-py/environment" in repeat(machine, CREATE, MEMBER)["changes"][0]
+    override = f"/{UNITS}/{MEMBER}.d/override.conf"
+    machine.check_output(f"printf '[Service]\\nExecStart=\\nExecStart=/bin/true\\n' | install -D /dev/fd/0 {override}")
+    change = "INSTALL_DQLITE_PY_SKIP_START=true dqlite-py service set --max-txn-ops 9 2>&1"
+    assert "--max-txn-ops; see `systemctl cat" in machine.check_output(change)
 
 
 @pytest.mark.process

@@ -14,7 +14,7 @@ from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
-from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS
+from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS, name_of
 from dqlite_py.cli.installer.help_files import write_help
 from dqlite_py.cli.installer.inheritance import inherited_names
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
@@ -32,7 +32,7 @@ from dqlite_py.cli.installer.steps import (
     warn,
     write,
 )
-from dqlite_py.cli.service_unit import systemctl
+from dqlite_py.cli.service_unit import read_command, systemctl
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.notify import FAILED_STATUS_PREFIX
 
@@ -159,6 +159,8 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
         proxy = partial(units.proxy_unit, settings, facts.program)  # k3s needs it while the server restarts
         yield from unit_steps.update_unit(layout.unit_directory / PROXY_UNIT, proxy, may_restart=may_run)
     yield unit_steps.reload_units(layout.unit)
+    if facts.service.has_unit and facts.request.flags and facts.host.is_systemd_running:
+        yield Step("check that no drop-in replaces the flags", partial(_warn_of_override, settings), is_change=False)
     if activation in (Activation.ENABLE, Activation.START):
         yield unit_steps.enable(layout.unit)
     if not may_run:
@@ -175,6 +177,15 @@ def _service_steps(facts: Facts, settings: Settings, activation: Activation) -> 
         partial(delete, *restore.copies(layout)),
         is_needed=lambda: settings.has_data and any(map(os.path.lexists, restore.copies(layout))),
     )
+
+
+def _warn_of_override(settings: Settings) -> None:
+    unit = settings.layout.unit
+    used = read_command(unit)[0]
+    if names := [f"--{name_of(word)}" for word in settings.saved if word in settings.command_line and word not in used]:
+        warn(
+            f"a drop-in replaces ExecStart=, and does not have the saved {', '.join(names)}; see `systemctl cat {unit}`"
+        )
 
 
 def _restart(layout: Layout, verb: str, timeout_s: float | None) -> None:
