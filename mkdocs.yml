@@ -94,6 +94,7 @@ nav:
       - cluster-management.md
       - addresses.md
       - upgrading.md
+      - k3s-upgrades.md
       - reboots.md
       - monitoring.md
       - troubleshooting.md
