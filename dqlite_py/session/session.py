@@ -64,7 +64,6 @@ class Policy(NamedTuple):
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
-    tolerated_pragmas: frozenset[str] = frozenset()  # servers refuse to turn them on, but the session only warns
     max_buffered_bytes: int | None = None  # of a result; the rest is streamed, or decoded as it is fetched
     # Runs a query outside a transaction without a server, or returns None.
     read_directly: Callable[[Session, Analysis, ParameterValues, Consistency], ResultSet | None] | None = None
@@ -301,10 +300,9 @@ class Session:
             return self.session_state.run_pragma(pragma, in_transaction=self._in_sqlite_transaction)
         if pragma.is_deferral and self.state is not _WRITING:
             return self.session_state.run_deferral(pragma)
-        is_tolerated = pragma.name in self.policy.tolerated_pragmas and pragma.is_on
-        if is_tolerated or pragma.is_ignored:
+        if pragma.is_ignored:
             warn_of_ignored_pragma(pragma.name)
-        return ResultSet() if is_tolerated else None
+        return None
 
     async def _query(self, analysis: Analysis, statement: sql_pb2.Statement, level: Consistency) -> ResultSet | None:
         """Run a query without the write lock. Return None if only a transaction on the leader can run it."""
