@@ -127,11 +127,7 @@ class AdminHandlers:
             auth_would_lock_out=self.would_auth_lock_out(),
             data_age_s=self.measure_data_age_s(),
             leader_priorities=replica.stats.leader_priorities(),
-            databases_near_quota=[
-                pb.DatabaseUsage(name=database.name, size_bytes=database.size_bytes, quota_bytes=database.quota_bytes)
-                for database in replica.databases.list_databases()
-                if 0 < NEAR_QUOTA_RATIO * database.quota_bytes < database.size_bytes
-            ],
+            databases_near_quota=_databases_near_quota(replica),
         )
         with suppress(NoLeader, ReadInterrupted):  # the rest is needed most while a database is not open
             described.webhooks.extend(self.list_webhooks())
@@ -225,6 +221,14 @@ def _listed_member(member: Member) -> pb.ListedMember:
         peer_urls=member.peer_urls,
         is_learner=member.is_learner,
     )
+
+
+def _databases_near_quota(replica: Replica) -> list[pb.DatabaseUsage]:
+    return [
+        pb.DatabaseUsage(name=database.name, size_bytes=database.size_bytes, quota_bytes=database.quota_bytes)
+        for database in replica.databases.list_databases()
+        if 0 < NEAR_QUOTA_RATIO * database.quota_bytes < database.size_bytes
+    ]
 
 
 def _delay_messages(replica: Replica) -> list[pb.CatchUpDelay]:
