@@ -8,12 +8,24 @@ import os
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from dqlite_py.backup import s3
 from dqlite_py.backup.storage import SnapshotRefused, translate_os_errors
 from dqlite_py.system.disk import atomic_write
 
 log = logging.getLogger(__name__)
+
+MOUNT_FILES: Final = {name: f"{name}.mount" for name in ("snapshot-dir", "snapshot-mirror")}  # in the data directory
+
+
+def recorded_mount_points(data_dir: str) -> dict[str, str]:
+    """Return the mount points that a member expects, by the names of their flags. No destination is accessed."""
+    found = {}
+    for name, file in MOUNT_FILES.items():
+        with suppress(OSError, ValueError, AttributeError):  # its guard replaces a damaged record
+            (found[name],) = map(str, json.loads(Path(data_dir, file).read_bytes()).values())
+    return found
 
 
 class MountGuard:

@@ -17,7 +17,7 @@ from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients, parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.inventory import BackupInventory
-from dqlite_py.backup.mounts import MountGuard
+from dqlite_py.backup.mounts import MOUNT_FILES, MountGuard
 from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
 from dqlite_py.backup.saver import SnapshotSaver
@@ -31,7 +31,6 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
 DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
-_MOUNT_FILES: Final = ("snapshot-dir.mount", "snapshot-mirror.mount")  # in the data directory
 _FINAL_ATTEMPTS: Final = 3
 _FINAL_RETRY_S: Final = 1.0
 _FINAL_BARRIER_S: Final = 2.0  # the other members may be gone already
@@ -255,7 +254,7 @@ def _destinations(
     records = [DestinationHealth(place, archive_interval_s=config.archive_interval_s) for place in places]
     first, *mirrors = (
         BackupDestination(place, member.name, recipients, record, MountGuard(place, Path(member.data_dir, file)))
-        for place, record, file in zip(places, records, _MOUNT_FILES, strict=False)
+        for place, record, file in zip(places, records, MOUNT_FILES.values(), strict=False)
     )
     if config.keeps_history:
         first.history_s, first.health.archive_interval_s = config.history_s, config.primary_archive_interval_s

@@ -8,22 +8,22 @@ from contextlib import suppress
 from pathlib import Path
 
 from dqlite_py.config import ServerConfig
-from dqlite_py.config.inheritance import DESTINATION_FLAGS, K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
+from dqlite_py.config.inheritance import K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
-from dqlite_py.system.other_disks import other_disk_of
 
 
 def read_offer(config: ServerConfig) -> Offer:
     """Return the offer. It does not access the backup destinations, which may hang."""
+    from dqlite_py.backup.encryption import parse_recipients  # a witness does not need these modules
+    from dqlite_py.backup.mounts import recorded_mount_points
+
     flags, release = dict(config.inheritable_flags), ""
     if flags.get("snapshot-recipients"):
-        from dqlite_py.backup.encryption import parse_recipients  # a witness does not need this module
-
         with suppress(DqliteError):  # the joining machine then names the file that it lacks
             flags["snapshot-recipients"] = ",".join(parse_recipients(config.snapshots.recipients))
     with suppress(OSError):  # this machine has no k3s
         release = find_k3s_release(Path(K3S_VERSION_FILE).read_text(errors="replace"))
-    mounts = {name: other_disk_of(value) for name, value in flags.items() if re.fullmatch(DESTINATION_FLAGS, name)}
+    mounts = {name: point for name, point in recorded_mount_points(config.member.data_dir).items() if name in flags}
     variables = {name: value for name, value in os.environ.items() if name.startswith("AWS_") and value}
     # A URL may contain a password.
     public = {

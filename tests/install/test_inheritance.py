@@ -13,7 +13,7 @@ import pytest
 from dqlite_py.cli.installer import k3s_script
 from dqlite_py.cli.installer.facts import Facts
 from dqlite_py.cli.installer.flags import name_of
-from dqlite_py.cli.installer.inheritance import inherit, inherit_less, omission_warnings
+from dqlite_py.cli.installer.inheritance import inherit, inherit_less, keep_fitting, omission_warnings
 from dqlite_py.cli.installer.k3s import derived_secret
 from dqlite_py.cli.installer.k3s_release import release_of_servers
 from dqlite_py.cli.installer.operations import find_fault
@@ -22,10 +22,11 @@ from dqlite_py.config import load
 from dqlite_py.config.inheritance import Offer
 from dqlite_py.server.offer import read_offer
 from harness import released
+from harness.processes import eventually
 from harness.systemd.machine import INSTALL, SystemdMachine, booted
 from tests.install import services
 from tests.install.roots import SYSTEMD_MACHINES
-from tests.install.situations import JOIN, TOKEN, Situation, running_cluster
+from tests.install.situations import JOIN, TOKEN, Situation, member, running_cluster
 from tests.operators.k3s import node
 
 OLD, NEW = "v1.9.5+k3s1", "v1.35.1+k3s1"
@@ -35,7 +36,7 @@ VALUES = {
     "quota-backend-bytes": ["100000000", "8000000000"],
     "snapshot-schedule": ["@daily", "@hourly"],
     "snapshot-retention": ["3", "9"],
-    "snapshot-mirror": ["/mnt/a", "/mnt/b"],
+    "max-txn-ops": ["64", "256"],
     "watch-progress-notify-interval": ["5s", "2s"],
 }
 BUCKET = {"snapshot-schedule": "@daily", "snapshot-dir": "s3://backups/edge"}
@@ -99,6 +100,34 @@ def test_a_failed_preparation_gives_up_the_destinations_before_the_encryption() 
     assert [*map(name_of, facts.inheritance.omitted)] == ["snapshot-dir", "snapshot-recipients", "snapshot-schedule"]
 
 
+@pytest.mark.parametrize(
+    ("words", "environment", "names"),
+    [
+        ("", KEYS, {"dir", "mirror", "retention", "max-age", "changes"}),
+        ("--snapshot-retention=90", KEYS, {"dir", "mirror", "max-age", "changes"}),
+        ("--snapshot-dir=s3://backups/edge", KEYS, {"mirror", "retention", "max-age", "changes"}),
+        ("", {}, set()),
+        ("--snapshot-retention=2", KEYS, set()),
+        ("--snapshot-dir=/mnt/archive", KEYS, set()),
+    ],
+)
+def test_a_destination_is_inherited_only_together_with_its_policy(
+    words: str, environment: dict[str, str], names: set[str]
+) -> None:
+    policy = {"mirror": "/mnt/a", "retention": "90", "max-age": "900h", "changes": "1s"}
+    offer = Offer(BUCKET | {f"snapshot-{name}": value for name, value in policy.items()}, secret_names=[*KEYS])
+    facts = inherit(joining(offer, words, **environment), find_fault)
+    assert {name_of(word).removeprefix("snapshot-") for word in facts.inheritance.flags} == {"schedule", *names}
+    assert ["--snapshot-retention=90" in text for text in omission_warnings(facts)] == [True] * (not names)
+
+
+def test_a_repetition_drops_the_inherited_flags_that_conflict_with_its_own() -> None:
+    inherited = f"{JOIN} --heartbeat-interval=500 --max-txn-ops=9"
+    service = member(inherited, inherited_names=("heartbeat-interval", "max-txn-ops"))
+    facts = keep_fitting(Situation(f"{inherited} --election-timeout=1000", service=service).facts(), find_fault)
+    assert {*facts.settings.saved.without("server")} == {"--election-timeout=1000", "--max-txn-ops=9"}
+
+
 def test_the_release_is_that_of_most_servers() -> None:
     others = [node(NEW, "agent"), node(NEW, "agent"), node("v0.0.0-master"), b"k8s:enc:aescbc:v1:key:x", node(NEW)[:-9]]
     assert release_of_servers(others) == ""
@@ -149,24 +178,26 @@ def saved(machine: SystemdMachine) -> set[str]:
 @pytest.mark.requires(*SYSTEMD_MACHINES)
 def test_a_join_takes_the_current_settings_that_work_on_its_machine_and_keeps_them(tmp_path: Path) -> None:
     join, mount = f"--server https://10.0.0.1:2379 {services.TOKEN}", "mount --mkdir -t tmpfs share /mnt/share"
-    tuning = {"--election-timeout=4000", "--snapshot-schedule=@daily"}
+    tuning, retention = {"--election-timeout=4000", "--snapshot-schedule=@daily"}, "--snapshot-retention=7"
     share, mirror = "--snapshot-dir=/mnt/share/k3s", "--snapshot-mirror=/var/backups/k3s"
     with booted(3, tmp_path) as (first, second, third):
         for machine in (first, second):
             machine.check_output(mount)
-        first.install_successfully(f"--cluster-init {services.TOKEN} --snapshot-retention 7")
-        first.check_output(f"dqlite-py service set {' '.join(tuning)} {share} {mirror}")
+        first.install_successfully(f"--cluster-init {services.TOKEN} --max-txn-ops 99 {retention}")
+        first.check_output(f"dqlite-py service set {' '.join(tuning)} {share} {mirror} --unset max-txn-ops")
+        eventually((first.path / services.DATA[1:] / "snapshot-dir.mount").exists, "the server sees the share", 60.0)
 
-        second.install_successfully(f"{join} --snapshot-retention 2")
-        assert saved(second) == {*tuning, share, mirror, "--snapshot-retention=2"}
-        assert json.loads(second.check_output(f"{INSTALL} --snapshot-retention 2 {join} -o json"))["changes"] == []
+        second.install_successfully(f"{join} --max-txn-ops 99")
+        assert saved(second) == {*tuning, share, mirror, retention, "--max-txn-ops=99"}
+        assert json.loads(second.check_output(f"{INSTALL} --max-txn-ops 99 {join} -o json"))["changes"] == []
         second.check_output(f"dqlite-py service set --unset snapshot-mirror && {INSTALL} {join}")
-        assert saved(second) == {*tuning, share}
+        assert saved(second) == {*tuning, share, retention}
 
-        third.check_output("mkdir -p /var/backups/k3s")  # only root can write there
-        commands = re.findall("is not inherited.*run `(.*)`", third.install_successfully(join))
-        assert saved(third) == {*tuning, "--snapshot-retention=7"}
-        third.check_output(" && ".join([mount, "rmdir /var/backups/k3s", *commands]))
+        assert "/mnt/share is not mounted" in third.install_successfully(join)
+        third.check_output(f"dqlite-py service uninstall --data && {mount} && mkdir /mnt/share/k3s")  # it is root's
+        commands = re.findall("cannot write.*run `(.*)`", third.install_successfully(join))
+        assert saved(third) == tuning
+        third.check_output(" && ".join(["rmdir /mnt/share/k3s", *commands]))
         assert saved(third) == saved(first) - {"--cluster-init"}
 
 

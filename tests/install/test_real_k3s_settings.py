@@ -144,4 +144,5 @@ def test_a_migrated_server_keeps_uploading_to_the_bucket_of_embedded_etcd(
     variables = " ".join(f"{name}='{value}'" for name, value in access.items())
     for place in (f"s3://{BUCKET}/edge", "/mnt/dqlite-py"):
         listing = f"{variables} dqlite-py snapshot list --dir {place}"
-        eventually(lambda listing=listing: ".zip" in machine.run(listing).stdout, f"a snapshot in {place}", 300.0, 10.0)
+        # The installer has saved the first one.
+        eventually(lambda listing=listing: machine.run(listing).stdout.count("scheduled-") > 1, place, 300.0, 10.0)

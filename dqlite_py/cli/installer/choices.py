@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final
 from urllib.parse import urlsplit
@@ -60,7 +60,9 @@ def choose(facts: Facts) -> Choices:
         settings = revised(settings, saved, address, _following_flags(facts, address))
     elif settings.signs_certificates:
         settings = revised(settings, settings.saved, _address(facts))
-    return Choices(settings, choose_activation(facts), translation, _variables(facts, settings, translation))
+    variables = _variables(facts, settings, translation)
+    settings = replace(settings, variables={**settings.variables, **variables})  # some name files for the unit
+    return Choices(settings, choose_activation(facts), translation, variables)
 
 
 def _gets_default_history(facts: Facts) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,7 +25,6 @@ from dqlite_py.cluster.survey import RECOVERY_FIELD, Reply
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.inheritance import K3S_VERSION_FILE, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
-from dqlite_py.system.other_disks import other_disk_of
 from dqlite_py.system.tls.contexts import TlsFiles
 
 FIRST_SERVER_WAIT_S: Final = 60.0  # all machines may be installed at the same time
@@ -76,15 +76,17 @@ def _with_offer(facts: Facts, cluster: Cluster, servers: Sequence[str], token: C
         with suppress(EnrollmentFailed):  # it is stopped, or older than 0.6.0
             response = send_request(url, token, OFFER_REQUEST)
             offer = Offer(**{one.name: response[one.name] for one in fields(Offer)})
-            missing = [name for name, point in offer.mount_points.items() if point and _lacks_disk(facts, offer, name)]
+            missing = [name for name, point in offer.mount_points.items() if not _is_on_mount(offer.flags[name], point)]
             cluster = replace(cluster, k3s_release=offer.k3s_release, unmounted_destinations=tuple(missing))
             return replace(cluster, offer=offer) if facts.may_inherit else cluster
     return cluster
 
 
-def _lacks_disk(facts: Facts, offer: Offer, name: str) -> bool:
-    path = offer.flags[name]
-    return not Path(path).is_relative_to(facts.settings.layout.state) and not other_disk_of(path)
+def _is_on_mount(path: str, mount_point: str) -> bool:
+    """Listing the mount point triggers an automount."""
+    with suppress(OSError), os.scandir(mount_point):
+        return os.path.ismount(mount_point) and Path(os.path.realpath(path)).is_relative_to(mount_point)
+    return False
 
 
 def _before_join(facts: Facts, servers: Sequence[str], token: ClusterToken) -> Cluster:

@@ -20,7 +20,7 @@ from dqlite_py.cli.installer.paths import succeeds_as
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, execute, say, warn, write_file
 from dqlite_py.cli.service_unit import parse_environment
-from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
+from dqlite_py.cluster.ca_names import CA_KEY_FILES, CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import StartRefused
@@ -157,7 +157,8 @@ def _needs_certificates(settings: Settings, pairs: Collection[str]) -> bool:
 
     directory = certificates.CertificateDirectory(str(layout.settings))
     shares_ca_key = "server" in pairs and directory.is_managed and not settings.is_witness
-    if shares_ca_key and (layout.settings / "ca.key").stat().st_uid != layout.state.stat().st_uid:
+    owners = {os.stat(directory.path(name)).st_uid for name in CA_KEY_FILES if directory.has_file(name)}
+    if shares_ca_key and not (directory.ca_key(directory.current_issuer()) and owners == {layout.state.stat().st_uid}):
         return True
     profiles = certificates.machine_certificate_profiles(_hosts(settings), witness=settings.is_witness)
     return any(name in pairs for name in directory.outdated_key_pairs(profiles, directory.current_issuer()))

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from dqlite_py.cli.installer.facts import Facts, Inheritance
+from dqlite_py.cli.installer.dependencies import S3
+from dqlite_py.cli.installer.facts import Command, Facts, Inheritance
 from dqlite_py.cli.installer.flags import Flags, either_form, name_of
 from dqlite_py.cli.installer.k3s_choices import migration_of
 from dqlite_py.cli.installer.settings import revised
@@ -23,6 +24,7 @@ from dqlite_py.config.inheritance import (
 
 # The flags that a failed preparation gives up, in turn. No backup leaves the machine without its recipients.
 _FALLBACKS: Final = ("snapshot-mirror", "snapshot-dir", "snapshot-recipients", INHERITED_FLAGS)
+_RETENTION: Final = "snapshot-(retention|max-age)"
 _CREDENTIALS: Final = "AWS_(SECRET_ACCESS_KEY|PROFILE|SHARED_CREDENTIALS_FILE|WEB_IDENTITY_TOKEN_FILE)"
 
 
@@ -30,7 +32,7 @@ def inherit(facts: Facts, find_fault: Callable[[Facts], str]) -> Facts:
     """Return the facts with the offered settings that fit. ``find_fault`` returns why facts are refused, or ""."""
     if not (offer := facts.cluster.offer):
         return facts
-    wanted = _wanted(facts, offer)
+    wanted = _wanted(facts)
     omitted = {word: reason for word in wanted if (reason := _obstacle(facts, offer, word))}
     usable = [word for word in wanted if word not in omitted]
     if not find_fault(whole := _with(facts, usable, omitted)):
@@ -40,17 +42,31 @@ def inherit(facts: Facts, find_fault: Callable[[Facts], str]) -> Facts:
         if word not in taken:
             omitted[word] = find_fault(_with(facts, [*taken, word], {}))
             taken += [] if omitted[word] else [word]
-    for word in wanted.only("snapshot-recipients"):
-        if word not in taken:
-            omitted |= dict.fromkeys(Flags(tuple(taken)).only(DESTINATION_FLAGS), omitted[word])
-    omitted = {word: reason for word, reason in omitted.items() if reason}
-    return _with(facts, [word for word in taken if word not in omitted], omitted)
+    return _with(facts, taken, {word: reason for word, reason in omitted.items() if reason})
+
+
+def keep_fitting(facts: Facts, find_fault: Callable[[Facts], str]) -> Facts:
+    """Return the facts of a repeated join without the inherited flags that conflict with its new ones."""
+    settings, names = facts.settings, facts.service.inherited_names
+
+    def keeping(kept: tuple[str, ...]) -> Facts:
+        saved = settings.saved.without(either_form({*names} - {*kept}))
+        service = replace(facts.service, inherited_names=kept)
+        return replace(facts, settings=revised(settings, saved, settings.address), service=service)
+
+    if not (names and facts.command is Command.INSTALL and facts.request.flags and find_fault(facts)):
+        return facts
+    kept: tuple[str, ...] = ()
+    for name in (*names, *names):
+        kept += () if name in kept or find_fault(keeping((*kept, name))) else (name,)
+    return keeping(kept)
 
 
 def inherit_less(facts: Facts, reason: str) -> Facts | None:
     """Return the facts without the inherited flags that most likely caused a failure; None if there are none."""
     flags = facts.inheritance.flags
     named = tuple(word for word in flags.only(DESTINATION_FLAGS) if f"{word.partition('=')[2]};" in reason)
+    named += tuple(filter(_is_bucket, flags)) if S3.module in reason else ()
     for dropped in filter(None, (named, *(flags.only(names).words for names in _FALLBACKS))):
         omitted = {**facts.inheritance.omitted, **dict.fromkeys(dropped, reason)}
         return _with(facts, [word for word in flags if word not in dropped], omitted)
@@ -59,16 +75,41 @@ def inherit_less(facts: Facts, reason: str) -> Facts | None:
 
 def _with(facts: Facts, words: list[str], omitted: Mapping[str, str]) -> Facts:
     own = Flags(tuple(word for word in facts.settings.saved if word not in facts.inheritance.flags))
+    omitted = {**omitted, **_unsafe(facts, Flags(tuple(words)), omitted)}
+    words = [word for word in words if word not in omitted]
     has_bucket = any(map(_is_bucket, words)) and not _has_own_bucket(own)
     variables = _public_variables(facts) if has_bucket else {}
     settings = revised(facts.settings, own.plus(words), facts.settings.address)
     return replace(facts, settings=settings, inheritance=Inheritance(Flags(tuple(words)), variables, omitted))
 
 
-def _wanted(facts: Facts, offer: Offer) -> Flags:
+def _unsafe(facts: Facts, taken: Flags, omitted: Mapping[str, str]) -> dict[str, str]:
+    """Return the flags that would do harm without the omitted or overridden ones, each with the reason.
+
+    A server applies its retention to all backups in a shared destination, and a bucket's policy could fill a disk.
+    """
+    offered, inherited = _offered(facts), facts.inheritance.flags
+    own = Flags(tuple(word for word in facts.settings.configured if word not in inherited))
+    reason = next((omitted[word] for word in Flags(tuple(omitted)).only(f"snapshot-(dir|recipients)|{_RETENTION}")), "")
+    for word in own.only(f"snapshot-dir|{_RETENTION}"):
+        reason = reason or ("" if word in offered else f"this machine has another --{name_of(word)}")
+    if not reason:
+        return {}
+    shares_destination = any(word in offered for word in own.only(DESTINATION_FLAGS))
+    is_moved = own.only("snapshot-dir") or offered.only("snapshot-dir")
+    policy = "" if shares_destination else f"|{_RETENTION}" + "|snapshot-changes" * bool(is_moved)
+    return dict.fromkeys(taken.only(DESTINATION_FLAGS + policy), reason)
+
+
+def _offered(facts: Facts) -> Flags:
+    flags = (facts.cluster.offer or Offer()).flags
+    return Flags(tuple(f"--{name}={value}" for name, value in flags.items() if value.isprintable()))
+
+
+def _wanted(facts: Facts) -> Flags:
     """Return the offered flags about which the operator has not decided on this machine."""
     settings, own = facts.settings, facts.settings.configured
-    offered = Flags(tuple(f"--{name}={value}" for name, value in offer.flags.items() if value.isprintable()))
+    offered = _offered(facts)
     is_voting_server = not (settings.is_witness or own.is_on("replica"))
     # The installer's own default is no decision of the operator.
     given = [word for word in own if word in settings.saved or word not in settings.flags]
@@ -76,10 +117,8 @@ def _wanted(facts: Facts, offer: Offer) -> Flags:
     wanted = wanted.without(either_form(name_of(word).removeprefix("experimental-") for word in given))
     if migration_of(facts) or (own.only("snapshot-schedule") and not own.value("snapshot-schedule")):
         wanted = wanted.without(BACKUP_FLAGS)  # embedded etcd's settings are translated, or backups are off
-    if own.only("snapshot-changes|snapshot-history") or own.value("snapshot-dir") not in (
-        "",
-        offered.value("snapshot-dir"),
-    ):
+    is_elsewhere = own.value("snapshot-dir") not in ("", offered.value("snapshot-dir"))
+    if is_elsewhere or own.only("snapshot-changes|snapshot-history"):
         wanted = wanted.without("snapshot-changes|snapshot-history")
     if own.value("auto-compaction-mode") not in ("", offered.value("auto-compaction-mode") or "periodic"):
         wanted = wanted.without("auto-compaction-retention")  # the mode is its unit
@@ -119,13 +158,26 @@ def _public_variables(facts: Facts) -> dict[str, str]:
 
 
 def omission_warnings(facts: Facts) -> Iterator[str]:
-    """Yield a warning for each offered flag that the machine could not take, with the command that adds it."""
-    for word, reason in facts.inheritance.omitted.items():
-        words = [f"dqlite-py service set{facts.settings.layout.option}", shlex.quote(word)]
-        if _is_bucket(word) and facts.cluster.offer:
+    """Yield warnings for the offered flags that the machine could not take, with the commands that add them."""
+    reasons, omitted = facts.inheritance.omitted, Flags(tuple(facts.inheritance.omitted))
+    for group in filter(None, (omitted.only(BACKUP_FLAGS), *(Flags((one,)) for one in omitted.without(BACKUP_FLAGS)))):
+        words = [f"dqlite-py service set{facts.settings.layout.option}", shlex.join(group)]
+        if group.only(DESTINATION_FLAGS):
+            policy = _offered(facts).only(_RETENTION)
+            words += [shlex.quote(word) for word in policy if word not in group]
+            words += [
+                f"--unset={name}"
+                for name in map(name_of, facts.settings.saved.only(_RETENTION))
+                if not policy.only(name)
+            ]
+        if any(map(_is_bucket, group)) and facts.cluster.offer:
             variables = dict.fromkeys(facts.cluster.offer.secret_names, "...") | _public_variables(facts)
             words[:0] = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
-        yield f"the cluster's --{name_of(word)} is not inherited: {reason}. When that is fixed, run `{' '.join(words)}`"
+        names, why = (
+            ", ".join(f"--{name_of(word)}" for word in group),
+            "; ".join(dict.fromkeys(reasons[one] for one in group)),
+        )
+        yield f"this server does not inherit {names}: {why}. To use the cluster's values later, run `{' '.join(words)}`"
 
 
 def inherited_names(facts: Facts) -> list[str]:

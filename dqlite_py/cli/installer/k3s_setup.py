@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import time
 from collections.abc import Iterator, Mapping
@@ -114,6 +115,8 @@ def _inputs(k3s: K3s, layout: Layout) -> list[Path]:
     """Return the program and the files that k3s reads only at its start."""
     own = k3s.without_drop_in()
     names = [k3s.program, own.value("private-registry") or "/etc/rancher/k3s/registries.yaml"]
+    if not (os.path.isabs(k3s.program) and k3s_script.can_print_version(k3s)):  # a wrapper or PATH selects the binary
+        names += [f"{directory}/k3s" for directory in ("/usr/local/bin", "/usr/bin", "/opt/bin")]
     names += map(own.value, ("token-file", "agent-token-file"))
     certificates = (layout.settings / name for name in ("ca.crt", "client.crt"))
     named = (Path("/", name) for name in names if name)

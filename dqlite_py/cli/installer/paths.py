@@ -18,7 +18,6 @@ from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.other_disks import unescape_mount_point
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +148,7 @@ def _missing_mount(path: Path) -> Path | None:
 def _mount_points(table: str) -> set[Path]:
     rows = (line.split() for line in read_text(Path(table)).splitlines())
     places = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#") and row[1].startswith("/"))
-    return {Path(unescape_mount_point(place)) for place in places}
+    return {Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), place)) for place in places}
 
 
 def _prepare_directory(directory: Path, user: str) -> None:

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from dqlite_py.version import PRODUCT_VERSION
 
@@ -35,10 +35,7 @@ def reason_to_restart(unit: str, inputs: Iterable[Path], planned: Mapping[str, s
     properties = _show(unit)
     if properties.get("ActiveState") != ["active"]:
         return "it is not running or not ready"
-    try:
-        record = json.loads((_DIRECTORY / unit).read_bytes())
-    except (OSError, ValueError):
-        record = {}
+    record = _read_record(unit)
     if [record.get("invocation")] != properties["InvocationID"]:
         return "the files with which it started are unknown"
     then, now = record["files"], fingerprints([*_unit_files(unit, properties), *inputs], record["large"], planned)
@@ -101,12 +98,25 @@ def _unit_files(unit: str, properties: Mapping[str, Sequence[str]]) -> Iterator[
     yield from (Path(one.rpartition(" (ignore_errors=")[0]) for one in properties.get("EnvironmentFiles", ()) if one)
 
 
+def _loaded(files: Mapping[str, str]) -> dict[str, str]:
+    """Return the digests of the files that systemd reads at a reload."""
+    return {name: digest for name, digest in files.items() if name.endswith((".service", ".conf"))}
+
+
+def _read_record(unit: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads((_DIRECTORY / unit).read_bytes()))
+    except (OSError, ValueError):
+        return {}
+
+
 def main(unit: str, *inputs: str) -> None:
     """Write the record of a unit that is starting. Raises OSError."""
     properties, large = _show(unit), dict[str, str]()
-    if properties.get("NeedDaemonReload") != ["no"]:  # the unit does not start with the files that are on the disk
-        return
     files = fingerprints([*_unit_files(unit, properties), *map(Path, inputs)], large, {})
+    # A pending reload may concern other units. If it concerns this one, it does not start with the files on the disk.
+    if properties["NeedDaemonReload"] != ["no"] and _loaded(files) != _loaded(_read_record(unit).get("files", {})):
+        return
     _DIRECTORY.mkdir(0o700, exist_ok=True)  # some digests are those of secrets
     record = {"invocation": properties["InvocationID"][0], "files": files, "large": large}
     (_DIRECTORY / unit).write_text(json.dumps(record))
