@@ -156,7 +156,8 @@ class SqlService:
             if request.database == KEYSPACE_DATABASE:
                 return await self._change_keyspace(request.statements, caller)
             payload = msgpack.packb([caller, request.SerializeToString()])
-            timeout_s = self._timeout_s + self._limits.write_cpu_s
+            limit_count = len(request.statements) if request.connection.limits_each_statement else 1
+            timeout_s = self._timeout_s + limit_count * self._limits.write_cpu_s
             reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
         except (StatementError, errors.RequestTooLarge) as error:
             return refusal_response(error)

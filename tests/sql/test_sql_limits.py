@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.service import SqlService
 from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT
 from tests.kit.simulation.cluster import SimCluster
-from tests.kit.simulation.scenarios import leader_of
+from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
 from tests.sql.table_scenes import COUNT, ENDLESS, play_sql
 
@@ -50,4 +53,22 @@ def test_a_statement_that_exceeds_its_cpu_time_is_rolled_back(tmp_path: Path) ->
         assert not (await talk.commit()).HasField("error")
         assert (await query(leader, COUNT))[0] == [1]
 
+    play_sql(tmp_path, scene)
+
+
+def test_a_follower_waits_for_a_batch_whose_statements_each_have_the_limit(tmp_path, monkeypatch):
+    serve, limit_s = SqlService._serve_execute, 1.0
+
+    async def serve_slowly(service, payload):
+        await asyncio.sleep(service._timeout_s + 2 * limit_s)
+        return await serve(service, payload)
+
+    async def scene(cluster: SimCluster) -> None:
+        follower = others_than(cluster, leader_of(cluster))[0]
+        follower.sql._limits = SqlTimeLimits(write_cpu_s=limit_s)
+        inserts = ["INSERT INTO t(b) VALUES(1)"] * 3
+        await execute(follower, *inserts, connection=pb.Connection(limits_each_statement=True))
+        assert (await query(follower, COUNT))[0] == [3]
+
+    monkeypatch.setattr(SqlService, "_serve_execute", serve_slowly)
     play_sql(tmp_path, scene)
