@@ -160,7 +160,7 @@ class StatementRunner:
         if state is not None:
             self._authorizer.state.apply(state)
         self._log = self._authorizer.begin_change_log(connection) if may_write else None
-        self._flushed_row_count = 0  # that virtual tables have written between statements
+        self._flushed_row_count = 0  # that virtual tables have written between statements; the next result counts them
         self._kept_change_count = 0  # pending changes that a failure does not roll back
         self._continues_on_error, self._undoes_each = (continue_on_error, continue_on_error or savepoints)
         self._may_return_rows = may_return_rows
@@ -273,6 +273,8 @@ class StatementRunner:
         if result.may_have_written:
             # If the two counts are equal, SQLite has changed only the table that the statement names.
             result.written_tables = self._written_tables(needs_program=result.total_changes != result.rows_affected)
+        result.total_changes += self._flushed_row_count
+        self._flushed_row_count = 0
         self._number += 1
         return result
 

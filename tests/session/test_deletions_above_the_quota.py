@@ -36,3 +36,15 @@ def test_beside_deletions_a_statement_is_charged_only_for_its_own_growth(connect
         connection.executescript("""BEGIN IMMEDIATE; SAVEPOINT a; DELETE FROM note; DELETE FROM note;
             DELETE FROM note; DELETE FROM note; UPDATE link SET target = 3 WHERE 0; ROLLBACK TO a;
             INSERT INTO link VALUES (zeroblob(90000)); COMMIT""")
+
+
+def test_a_quota_does_not_change_the_count_of_full_text_writes(connect):
+    counts = []
+    for quota_bytes in (0, 1 << 30):
+        connection = connect(autocommit=True)
+        connection.run(admin.set_quota(connection.session.servers, connection.session.settings.database, quota_bytes))
+        connection.executescript("""CREATE VIRTUAL TABLE search USING fts5(text); CREATE TABLE queue (text);
+            BEGIN; INSERT INTO search VALUES ('word'); DELETE FROM queue; COMMIT""")
+        counts.append(connection.total_changes)
+        connection.executescript("DROP TABLE search; DROP TABLE queue")
+    assert counts[0] == counts[1]
