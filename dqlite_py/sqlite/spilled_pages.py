@@ -20,7 +20,7 @@ class SpilledPages:
 
     def __init__(self, temporary: TemporaryFiles, page_size: int) -> None:
         """Create the file. Raises TemporaryFileFailed."""
-        self._file = temporary.create()
+        self._file = temporary.create_long_lived()
         self._record_bytes, self._size_bytes = _CHECKSUM_BYTES + page_size, 0
         weakref.finalize(self, self._file.xClose)
 

@@ -62,6 +62,17 @@ class TemporaryFiles:
             return NoLockVFSFile(_StatementJournal(partial(self._open, self._require_journal_space)), None)
         return NoLockVFSFile(self._open(self._require_space), None)
 
+    def create_long_lived(self) -> NoLockVFSFile:
+        """Like ``create``, but the file grows only while as much space stays free as all of these files take.
+
+        Other temporary files may fill the disk until SQL writes are refused, which an idle client must not cause.
+        """
+
+        def require_space(size_bytes: int) -> None:
+            self._require_space(size_bytes + sum(self._sizes.copy().values()))
+
+        return NoLockVFSFile(self._open(require_space), None)
+
     def create_named(self) -> str:
         """Create an empty file, and return its path. The caller removes it. Raises TemporaryFileFailed."""
         path = f"{self._directory}/sqlite-{next(_serial)}"

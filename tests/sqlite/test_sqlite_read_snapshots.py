@@ -227,6 +227,22 @@ def test_on_a_full_disk_pages_are_saved_only_in_memory(filled, tmp_path, monkeyp
     assert (read(filled, roomy) == expected, tight.is_closed) == (True, True)
 
 
+def test_idle_snapshots_leave_half_of_the_free_space_to_writers(filled, tmp_path, monkeypatch):
+    free_bytes = 200_000
+
+    def require_space(size_bytes):
+        if sum(files._sizes.values()) + size_bytes > free_bytes:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    files = enable_spilling(filled, tmp_path, monkeypatch, require_space)
+    monkeypatch.setattr("dqlite_py.sqlite.temporary_files._SPACE_CHECK_INTERVAL_BYTES", 1)
+    expected, snapshots = filled.read(contents), [take(filled) for _ in range(3)]
+    replicate(filled, [], REWRITE)
+    assert filled.checkpoint().complete
+    assert sum(files._sizes.values()) == pytest.approx(free_bytes / 2, rel=0.1)
+    assert all(read(filled, snapshot) == expected for snapshot in snapshots)
+
+
 def test_a_snapshot_that_is_closed_during_a_query_fails_it(filled: Database) -> None:
     snapshot = take(filled)
 
