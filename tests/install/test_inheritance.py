@@ -7,10 +7,11 @@ import re
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
-from dqlite_py.cli.installer import k3s_script
+from dqlite_py.cli.installer import cluster_facts, k3s_script
 from dqlite_py.cli.installer.facts import Facts
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.inheritance import inherit, inherit_less, keep_fitting, omission_warnings
@@ -18,6 +19,8 @@ from dqlite_py.cli.installer.k3s import derived_secret
 from dqlite_py.cli.installer.k3s_release import release_of_servers
 from dqlite_py.cli.installer.operations import find_fault
 from dqlite_py.cli.installer.steps import carry_out
+from dqlite_py.cluster.presence import Presence
+from dqlite_py.cluster.survey import Outcome, Reply
 from dqlite_py.config import load
 from dqlite_py.config.inheritance import Offer
 from dqlite_py.server.offer import read_offer
@@ -167,6 +170,18 @@ def test_each_variable_of_an_installed_k3s_is_in_effect_or_named_without_its_val
     assert (re.findall("ignores (.*?), because", text), "hidden" in text) == ([*ignored], False)
     (text,) = k3s_script.variable_warnings(joining(Offer(), **used))
     assert all(name in text for name in used)
+
+
+def test_a_join_waits_for_a_server_that_is_installed_an_hour_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept_s = []
+
+    def survey(urls, _token):
+        presence = Presence(7, 1, "process")
+        return [Reply.of(urls[0], presence, {"cas": ""}) if sum(slept_s) > 3600 else Reply(urls[0], Outcome.NO_ANSWER)]
+
+    monkeypatch.setattr(cluster_facts, "survey_with_token", survey)
+    monkeypatch.setattr(cluster_facts, "time", SimpleNamespace(sleep=slept_s.append, monotonic=lambda: sum(slept_s)))
+    assert cluster_facts.read_cluster(Situation(f"--k3s {JOIN}").facts()).id == 7
 
 
 def saved(machine: SystemdMachine) -> set[str]:

@@ -27,7 +27,6 @@ from dqlite_py.config.inheritance import K3S_VERSION_FILE, Offer, find_k3s_relea
 from dqlite_py.errors import DqliteError
 from dqlite_py.system.tls.contexts import TlsFiles
 
-FIRST_SERVER_WAIT_S: Final = 60.0  # all machines may be installed at the same time
 _ELECTION_WAIT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 1.0
 
@@ -96,9 +95,8 @@ def _before_join(facts: Facts, servers: Sequence[str], token: ClusterToken) -> C
     if not facts.sets_up_k3s:
         return _with_offer(facts, cluster, servers, token)
     if cluster.contact is Contact.UNREACHABLE:
-        say(f"Waiting up to {FIRST_SERVER_WAIT_S:.0f} s for {', '.join(servers)}")
-    deadline_s = time.monotonic() + FIRST_SERVER_WAIT_S
-    while cluster.contact is Contact.UNREACHABLE and time.monotonic() < deadline_s:
+        say(f"Waiting until {' or '.join(servers)} responds. If that address is wrong, press Ctrl-C.")
+    while cluster.contact is Contact.UNREACHABLE:  # the machines may be installed in any order
         time.sleep(_RETRY_INTERVAL_S)
         cluster = _identify(servers, token)
     cluster = _with_offer(facts, cluster, servers, token)
