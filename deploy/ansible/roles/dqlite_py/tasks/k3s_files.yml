@@ -54,9 +54,10 @@
     state: directory
   when: dqlite_py_k3s_config | length > 0 and not dqlite_py_inspection.machine.has_k3s_settings
 
+# Unlike to_nice_yaml, to_json decrypts values from Ansible Vault in every release.
 - name: Write k3s's settings
   ansible.builtin.copy:
-    content: "# Ansible replaces this file.\n{{ dqlite_py_k3s_config | to_nice_yaml }}"
+    content: "# Ansible replaces this file.\n{{ dqlite_py_k3s_config | to_json | from_json | to_nice_yaml }}"
     dest: /etc/rancher/k3s/config.yaml.d/ansible.yaml
     mode: "0600"
   no_log: true # they may include a token
