@@ -73,6 +73,8 @@ def test_an_interrupted_creation_continues_on_the_same_server() -> None:
         ("site", servers(Machine(), software=Software(SOFTWARE.package)), "dqlite_py_k3s_version"),
         ("upgrade", servers(MEMBER, software=Software("/latest.deb")), "latest.deb"),
         ("upgrade", servers(MEMBER, software=Software("/dqlite-py_0.5.0_amd64.deb")), "0.5.0"),
+        ("site", servers(Machine(), Machine(is_member_running=True)), "n2"),
+        ("site", servers(Machine(), Machine(is_k3s_running=True)), "n2"),
         ("reboot", servers(MEMBER, None), "n2"),
     ],
 )
@@ -104,6 +106,12 @@ def test_flags_converge_and_others_stay() -> None:
 def test_flags_cannot_select_another_cluster(name: str) -> None:
     with pytest.raises(ValueError, match=name):
         flag_changes({name: True}, [])
+
+
+def test_the_schedule_cannot_be_removed_because_it_would_return_in_every_run() -> None:
+    with pytest.raises(ValueError, match="no backups"):
+        flag_changes({"snapshot-schedule": None}, [])
+    assert flag_changes({"snapshot-schedule": ""}, ["--snapshot-schedule="]) == []
 
 
 def test_the_collection_has_the_version_and_the_variables_of_the_manual() -> None:

@@ -25,6 +25,10 @@ def flag_changes(wanted: Mapping[str, object], saved: Sequence[str]) -> list[str
             )
         if re.fullmatch(_RESERVED, name):
             raise ValueError(f"dqlite_py_flags cannot contain {name}; see docs/ansible.md")
+        if name == "snapshot-schedule" and value in (None, []):  # the installer would add it again in every run
+            raise ValueError(
+                'dqlite_py_flags: set snapshot-schedule to "" for no backups, or to "0 */12 * * *" as by default'
+            )
         values = [] if value is None else value if isinstance(value, list) else [value]
         words = [f"--{name}={str(one).lower() if isinstance(one, bool) else one}" for one in values]
         current = [word if "=" in word else f"{word}=true" for word in saved if word.partition("=")[0] == f"--{name}"]

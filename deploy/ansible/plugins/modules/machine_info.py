@@ -25,6 +25,11 @@ def _package_version(module: AnsibleModule) -> str:
     return ""
 
 
+def _has_served_k3s() -> bool:
+    """These files tell even if a data disk is not mounted. The second exists until k3s's first start has succeeded."""
+    return (machine.SETTINGS / "k3s-tokens").exists() and not (machine.SETTINGS / "k3s-untried-flags").exists()
+
+
 def main() -> None:
     """Run the module."""
     module = AnsibleModule({}, supports_check_mode=True)
@@ -48,7 +53,7 @@ def main() -> None:
         "k3s_sha256": module.sha256(k3s) if k3s else "",
         "has_k3s_server": has_server and not (machine.SETTINGS / "k3s-install.sh").exists(),
         "has_k3s_agent": has_agent,
-        "has_k3s_data": (machine.K3S_DATA / "token").exists(),
+        "has_k3s_data": (machine.K3S_DATA / "token").exists() or _has_served_k3s(),
         "has_k3s_settings": (machine.K3S_SETTINGS / "config.yaml.d/ansible.yaml").exists(),
         "is_k3s_running": machine.is_active(module, machine.SERVER_UNIT),
     }

@@ -49,14 +49,15 @@ def _check_restarts(module: AnsibleModule, units: list[str]) -> None:
     """Starting a stopped member or k3s costs nothing, and may be the repair that the check would wait for."""
     running = [unit for unit in (machine.MEMBER_UNIT, machine.SERVER_UNIT) if machine.is_active(module, unit)]
     if machine.MEMBER_UNIT in running and {*running} & {*units}:
-        wait_until_ok_to_stop(module, module.params["quorum_timeout_s"], allow_downtime=module.params["allow_downtime"])
+        may_pause = module.params["allow_downtime"] or module.params["membership"] != "keep"
+        wait_until_ok_to_stop(module, module.params["quorum_timeout_s"], allow_downtime=may_pause)
 
 
 def _apply(module: AnsibleModule, words: list[str]) -> dict[str, Any]:
-    if module.params["membership"] != "keep":
+    if module.params["membership"] != "keep" and not machine.is_active(module, machine.MEMBER_UNIT):
         return _service(module, words)
     preview = _service(module, [*words, "--dry-run"])
-    _check_restarts(module, preview["restarts"])
+    _check_restarts(module, preview["restarts"])  # the member of an interrupted join already votes
     return preview if module.check_mode else _service(module, words)
 
 
@@ -74,6 +75,8 @@ def main() -> None:
     if machine.is_before_0_6(module):
         module.fail_json(msg="This machine needs dqlite-py 0.6.0 or later. Run the playbook dqlite_py.k3s.upgrade")
     results = [_apply(module, words) for words in commands]
+    if is_new and (unwanted := flag_changes(module.params["flags"], machine.saved_flags())):  # they were inherited
+        results.append(_apply(module, ["set", *unwanted]))
     changes, restarts, warnings = (
         list(dict.fromkeys(item for result in results for item in result[key]))
         for key in ("changes", "restarts", "warnings")

@@ -151,7 +151,8 @@ def _choose_founder(hosts: Sequence[Host]) -> Host:
 
 
 def _has_had_cluster(machine: Machine) -> bool:
-    return machine.is_joining or machine.has_k3s_data or machine.has_k3s_agent
+    is_running = machine.is_member_running or machine.is_k3s_running  # their data may be in other directories
+    return is_running or machine.is_joining or machine.has_k3s_data or machine.has_k3s_agent
 
 
 def _needs(host: Host, contact: Host, *, may_upgrade: bool) -> dict[str, Any]:

@@ -18,7 +18,7 @@
       dqlite_py.k3s.ok_to_stop:
         allow_downtime: "{{ dqlite_py_may_stop_cluster }}"
         timeout_s: "{{ dqlite_py_quorum_timeout_s }}"
-      when: dqlite_py_inspection.machine.has_program and not dqlite_py_is_new
+      when: dqlite_py_inspection.machine.has_program and dqlite_py_is_voter
 
     # The modules apt and dnf may download their Python bindings or a package index.
     - name: Install the package
