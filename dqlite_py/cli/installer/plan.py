@@ -20,7 +20,9 @@ from dqlite_py.cli.installer.inheritance import inherited_names
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
 from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program
 from dqlite_py.cli.installer.paths import prepare_paths, server_inputs, server_paths
+from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.start_record import reason_to_restart
 from dqlite_py.cli.installer.steps import (
     Step,
     capture,
@@ -119,7 +121,19 @@ def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iter
             is_change=False,
         )
     check = partial(_check, settings, program, choices.variables)
-    yield Step("check the settings with `dqlite-py server --check-config`", check, is_change=False)
+    yield Step(
+        "check the settings with `dqlite-py server --check-config`",
+        check,
+        is_needed=partial(_is_untested, facts, settings),
+        is_change=False,
+    )
+
+
+def _is_untested(facts: Facts, settings: Settings) -> bool:
+    """A server that runs with the same flags and files has passed the check, which takes a third of a repetition."""
+    if settings.command_line != facts.service.unit_flags or current_report().changes:
+        return True
+    return bool(reason_to_restart(settings.layout.unit, server_inputs(settings, facts.program), {}))
 
 
 def _check(settings: Settings, program: Program, variables: Mapping[str, str]) -> None:
