@@ -17,7 +17,7 @@ def test_the_calls_of_each_request_are_counted_and_printed() -> None:
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=540)
     assert done.returncode == 0, done.stderr
     found = {(row["way"], row["who"]): int(row["calls"]) for row in ROW.finditer(done.stdout)}
-    assert len(found) == 35
+    assert len(found) == 37
     assert min(found.values()) > 0
     # The trace of the put is complete, from the socket into SQLite and back.
     for function in ("H2Protocol.data_received", "WritePipeline.submit", "VirtualWal.xWrite"):

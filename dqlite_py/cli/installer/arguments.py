@@ -25,7 +25,8 @@ Usage:
   Upgrade:           {me}
 
 `dqlite-py service token` prints TOKEN on a server of the cluster. Without flags, the flags of the
-previous run are kept. With flags, they are all replaced; `dqlite-py service set` changes single ones.
+previous run are kept. With flags, all but the inherited ones are replaced; `dqlite-py service set`
+changes single ones.
 A join inherits the cluster's release of k3s, and the backup and tuning flags that it does not set.
 A repetition restarts a running unit only if its program, configuration or certificates have changed.
 

@@ -119,9 +119,10 @@ def _reason_to_ignore(name: str, value: str, local: K3sFacts) -> str:
     if name.startswith("K3S_"):
         place = local.config.environment_file or f"a drop-in of {K3S_UNIT}"
         return f"k3s is already installed. To apply such a variable, set it in {place}, and repeat the command"
+    keep = "" if name in _RELEASE_VARIABLES else f"{SKIP_DOWNLOAD}=true "  # the script would upgrade k3s
     return (
         f"k3s is already installed. To apply such a variable, run `curl -sfL {INSTALLER_URL} | "
-        "INSTALL_K3S_SKIP_START=true sh` with it and all that you used before, and repeat the command "
+        f"{keep}INSTALL_K3S_SKIP_START=true sh` with it and all that you used before, and repeat the command "
         "(see docs/k3s-upgrades.md)"
     )
 

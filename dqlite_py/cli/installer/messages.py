@@ -78,6 +78,8 @@ def summarize(facts: Facts) -> None:
     changes = dict.fromkeys(current_report().changes)
     if not changes:
         say("The service is up to date: it needs no change and no restart.")
+    elif facts.request.is_dry_run and facts.command is not Command.INSTALL:
+        say("This dry run changed nothing.")
     elif facts.service.has_data and not facts.request.is_dry_run and facts.command is not Command.UPGRADE:
         say("\n  ".join(["These changes were made:", *map(printable, changes)]))
 
