@@ -3,18 +3,19 @@
   dqlite_py.k3s.machine_info:
   register: dqlite_py_inspection
 
-- name: Inspect the servers that --limit excludes # noqa: run-once[task]
+# With run_once, an unreachable server would silently end the playbook, despite ignore_unreachable.
+- name: Inspect the servers that --limit excludes
   dqlite_py.k3s.machine_info:
   delegate_to: "{{ item }}"
   loop: "{{ groups.server | default([]) | reject('in', ansible_play_hosts_all) | list }}"
-  run_once: true
+  when: inventory_hostname == ansible_play_hosts[0]
   ignore_unreachable: true
   register: dqlite_py_other_inspections
 
 - name: Decide what each machine needs # noqa: run-once[task]
   dqlite_py.k3s.plan:
     playbook: "{{ dqlite_py_playbook }}"
-    other_inspections: "{{ dqlite_py_other_inspections.results | default([]) }}"
+    other_inspections: "{{ hostvars[ansible_play_hosts[0]].dqlite_py_other_inspections.results | default([]) }}"
   run_once: true
   register: dqlite_py_plan
 
