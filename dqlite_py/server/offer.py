@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from pathlib import Path
 
 from dqlite_py.config import ServerConfig
 from dqlite_py.config.inheritance import K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
@@ -21,8 +20,8 @@ def read_offer(config: ServerConfig) -> Offer:
     if flags.get("snapshot-recipients"):
         with suppress(DqliteError):  # the joining machine then names the file that it lacks
             flags["snapshot-recipients"] = ",".join(parse_recipients(config.snapshots.recipients))
-    with suppress(OSError):  # this machine has no k3s
-        release = find_k3s_release(Path(K3S_VERSION_FILE).read_text(errors="replace"))
+    with suppress(OSError), open(K3S_VERSION_FILE, errors="replace") as file:  # the machine may have no k3s
+        release = find_k3s_release(file.read())
     mounts = {name: point for name, point in recorded_mount_points(config.member.data_dir).items() if name in flags}
     variables = {name: value for name, value in os.environ.items() if name.startswith("AWS_") and value}
     # A URL may contain a password.
