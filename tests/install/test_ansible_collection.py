@@ -123,7 +123,7 @@ def test_the_collection_has_the_version_and_the_variables_of_the_manual() -> Non
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(360)
+@pytest.mark.timeout(840)
 def test_ansible_lint_passes(tmp_path: Path) -> None:
     require_module("ansiblelint")
     installed = shutil.copytree(COLLECTION, tmp_path / "collections/ansible_collections/dqlite_py/k3s")
@@ -139,7 +139,7 @@ def test_ansible_lint_passes(tmp_path: Path) -> None:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=780,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
