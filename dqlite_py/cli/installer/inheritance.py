@@ -77,8 +77,7 @@ def _with(facts: Facts, words: list[str], omitted: Mapping[str, str]) -> Facts:
     own = Flags(tuple(word for word in facts.settings.saved if word not in facts.inheritance.flags))
     omitted = {**omitted, **_unsafe(facts, Flags(tuple(words)), omitted)}
     words = [word for word in words if word not in omitted]
-    has_bucket = any(map(_is_bucket, words)) and not _has_own_bucket(own)
-    variables = _public_variables(facts) if has_bucket else {}
+    variables = _public_variables(facts) if any(map(_is_bucket, words)) else {}
     settings = revised(facts.settings, own.plus(words), facts.settings.address)
     return replace(facts, settings=settings, inheritance=Inheritance(Flags(tuple(words)), variables, omitted))
 
@@ -132,7 +131,7 @@ def _obstacle(facts: Facts, offer: Offer, word: str) -> str:
         is_missing = name_of(word) in facts.cluster.unmounted_destinations
         return f"{offer.mount_points[name_of(word)]} is not mounted on this machine" if is_missing else ""
     own = _own_variables(facts)
-    if _has_own_bucket(facts.settings.configured):
+    if any(map(_is_bucket, facts.settings.configured)):
         return "this machine's variables for S3 belong to another bucket"
     missing = [name for name in offer.secret_names if name not in own]
     if any(re.fullmatch(_CREDENTIALS, name) for name in own):  # they may be of another kind than the member's
@@ -142,10 +141,6 @@ def _obstacle(facts: Facts, offer: Offer, word: str) -> str:
 
 def _is_bucket(word: str) -> bool:
     return bool(re.match(f"--{DESTINATION_FLAGS}=s3://", word, re.IGNORECASE))
-
-
-def _has_own_bucket(flags: Flags) -> bool:
-    return any(map(_is_bucket, flags))
 
 
 def _own_variables(facts: Facts) -> set[str]:
@@ -173,10 +168,8 @@ def omission_warnings(facts: Facts) -> Iterator[str]:
         if any(map(_is_bucket, group)) and facts.cluster.offer:
             variables = dict.fromkeys(facts.cluster.offer.secret_names, "...") | _public_variables(facts)
             words[:0] = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
-        names, why = (
-            ", ".join(f"--{name_of(word)}" for word in group),
-            "; ".join(dict.fromkeys(reasons[one] for one in group)),
-        )
+        names = ", ".join(f"--{name_of(word)}" for word in group)
+        why = "; ".join(dict.fromkeys(reasons[one] for one in group))
         yield f"this server does not inherit {names}: {why}. To use the cluster's values later, run `{' '.join(words)}`"
 
 
