@@ -10,6 +10,7 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql import idempotency
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import analyze
+from dqlite_py.sqltext.lexer import any_case
 from dqlite_py.user_sql import change_log
 from dqlite_py.user_sql.authorizer import special_schema_hash
 from dqlite_py.user_sql.statements import StatementRunner
@@ -18,8 +19,8 @@ from dqlite_py.user_sql.statements import StatementRunner
 _RECORDS_BYTES: Final = 4 << 20
 _MIN_DELETION_GROWTH_BYTES: Final = 1 << 20
 _ADD_NOTHING: Final = frozenset(("DROP", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK"))
-_HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM {}
-    WHERE type = 'trigger' AND sql LIKE '%delete%')"""
+_HAS_DELETE_TRIGGER: Final = f"""SELECT EXISTS(SELECT 1 FROM {{}}
+    WHERE type = 'trigger' AND sql GLOB '{any_case("*delete*")}')"""  # noqa: S608
 
 
 class SqlWriteIntent:

@@ -61,6 +61,11 @@ def fold_case(name: str) -> str:
     return name.translate(_ASCII_LOWER)
 
 
+def any_case(text: str) -> str:
+    """Return a GLOB pattern that ignores the case of its letters. Unlike LIKE, no pragma of a client changes it."""
+    return "".join(f"[{one.lower()}{one.upper()}]" if one in string.ascii_letters else one for one in text)
+
+
 def quote_identifier(name: str) -> str:
     """Return a table, column or other name as a double-quoted SQL identifier."""
     return '"' + name.replace('"', '""') + '"'

@@ -29,7 +29,6 @@ from dqlite_py.sqltext import callees
 from dqlite_py.sqltext.callees import Callee
 from dqlite_py.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.user_sql.authorizer import Authorizer
-from dqlite_py.user_sql.like import define_like
 from dqlite_py.user_sql.programs import MAX_NAME_BYTES, OPERATOR_FUNCTIONS, functions_in_definition, lower_case_words
 from dqlite_py.vfs.checksums import DamagedPageError
 
@@ -302,6 +301,8 @@ class ClientFunctions:
                 raise _statement_error(apsw.SQLITE_TOOBIG, message)
             for registration in added:
                 _require_valid(registration)
+            if any(one.is_case_sensitive_like for one in self._indexes.keys() ^ indexes.keys()):
+                self._set_like(is_case_sensitive=any(one.is_case_sensitive_like for one in indexes))
             for registration in self._indexes.keys() - indexes.keys():
                 self._remove(registration)
             # One for any number of arguments must not displace one for an exact number.
@@ -316,6 +317,13 @@ class ClientFunctions:
             self._restrict_functions()
         self._indexes = indexes
 
+    def _set_like(self, *, is_case_sensitive: bool) -> None:
+        """Run ``PRAGMA case_sensitive_like``. It also applies to the server's statements, so they use GLOB."""
+        # This raises if a statement is running. The pragma would ignore that, and alter every connection's built-in.
+        for _, name, argument_count in _LIKE_SIGNATURES:
+            self._connection.create_scalar_function(name, None, argument_count)
+        self._connection.execute(f"PRAGMA case_sensitive_like = {is_case_sensitive}", can_cache=False)
+
     def _argument_counts(self, registration: Registration) -> set[int]:
         """Return the numbers of arguments for which a function must be defined, so that the server's never runs."""
         if registration.argument_count >= 0:
@@ -324,8 +332,6 @@ class ClientFunctions:
 
     def _remove(self, registration: Registration) -> None:
         """Remove a registration. The server's own statements may still need a replaced built-in."""
-        if registration.is_case_sensitive_like:
-            define_like(self._connection, registration.argument_count)
         if registration.callee in self._server_callees:
             return  # ``_call`` refuses it to users
         if registration.kind is Kind.AUTHORIZER:
@@ -340,8 +346,7 @@ class ClientFunctions:
         if registration.kind is Kind.AUTHORIZER:
             return  # the server's authorizer calls it
         if registration.is_case_sensitive_like:
-            define_like(connection, registration.argument_count, lambda: self._authorizer.enabled)
-            return
+            return  # ``_set_like`` has defined it
         if callee in self._server_callees or (callee.kind == "function" and is_built_in(callee.name)):
             self._replaced.add(callee)
         if registration.kind is Kind.COLLATION:

@@ -10,7 +10,7 @@ import apsw
 from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.writers import schema_source
-from dqlite_py.sqltext.lexer import tokenize
+from dqlite_py.sqltext.lexer import any_case, tokenize
 from dqlite_py.user_sql.nesting import SchemaDepthAnalyzer
 from dqlite_py.user_sql.schema_identity import LONG_DEFINITION_BYTES
 
@@ -22,8 +22,8 @@ _COMPILATION_BYTES: Final = 8 << 10  # the assumed minimum, because other thread
 # The objects of a schema that can have long literals or deep nesting.
 _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
     CAST(sql AS BLOB) FROM {{}} WHERE octet_length(sql) > {LONG_DEFINITION_BYTES}
-    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE 'create virtual%'
-    OR sql LIKE '%as%(%' AND lower(sql) GLOB '*as[^a-z0-9_]*'"""  # noqa: S608
+    OR type GLOB '{any_case("view")}' OR type GLOB '{any_case("trigger")}' OR sql GLOB '{any_case("create virtual*")}'
+    OR sql GLOB '{any_case("*as*(*")}' AND sql GLOB '{any_case("*as")}[^A-Za-z0-9_]*'"""  # noqa: S608
 
 
 class ConnectionLimits:

@@ -30,6 +30,7 @@ from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.sqltext.lexer import any_case
 from dqlite_py.user_sql.programs import (
     COMPILE_ERRORS,
     INLINE_FUNCTIONS,
@@ -60,9 +61,9 @@ _PLAIN_INDEXES: Final[WeakKeyDictionary[apsw.Connection, set[int]]] = WeakKeyDic
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
 _VIRTUAL: Final = "SELECT 1 FROM {} WHERE type = 'table' AND rootpage = 0 LIMIT 1"
 # A trigger may call changes() directly or through a view.
-_CALLS_CHANGES: Final = """SELECT 1 FROM {}
-    WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
-_MENTIONS_FAIL: Final = "SELECT 1 FROM {} WHERE sql LIKE '%fail%' LIMIT 1"
+_CALLS_CHANGES: Final = f"""SELECT 1 FROM {{}}
+    WHERE type IN ('trigger', 'view') AND sql GLOB '{any_case("*changes*")}' LIMIT 1"""  # noqa: S608
+_MENTIONS_FAIL: Final = f"SELECT 1 FROM {{}} WHERE sql GLOB '{any_case('*fail*')}' LIMIT 1"  # noqa: S608
 _COLUMNS: Final = "SELECT name, type, hidden FROM temp.pragma_table_xinfo(?, 'main')"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
 _PLAIN: Final = _COMPARES | frozenset(

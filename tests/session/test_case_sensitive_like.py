@@ -22,6 +22,7 @@ STATEMENTS = (
     *("SELECT * FROM person WHERE name LIKE '{}'", "SELECT name LIKE '{}' ESCAPE '!' FROM person"),
     *("INSERT INTO person VALUES ('{}')", "UPDATE person SET name = name || 'N' WHERE name LIKE '{}'"),
     *("SELECT 'a' LIKE 'a' ESCAPE 'long'", "CREATE TEMP TABLE IF NOT EXISTS memo (a)"),
+    "SELECT CAST(x'41ff' AS TEXT) LIKE '{}'",
 )
 PATTERNS = ("A%", "a%", "%N", "a!_n", "ä%", "x", "1._")
 
@@ -56,3 +57,17 @@ def test_the_pragma_cannot_make_an_index_inconsistent(connect, autocommit):
         plain.execute(sql)
     sensitive.executescript(f"PRAGMA case_sensitive_like = OFF; {insert}")
     assert plain.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_a_prefix_is_found_through_an_index_only_with_the_pragma(connect):
+    sensitive, plain = connect(autocommit=True), connect(autocommit=True)
+    sensitive.executescript(f"{ON}; CREATE TABLE t (name TEXT UNIQUE)")
+    explain = "EXPLAIN QUERY PLAN SELECT * FROM t WHERE name LIKE 'A%'"
+    assert [one.execute(explain).fetchone()[3].split()[0] for one in (sensitive, plain)] == ["SEARCH", "SCAN"]
+
+
+def test_text_need_not_be_valid_utf8(connect):
+    sensitive = connect(autocommit=True)
+    sensitive.execute(ON)
+    query = "SELECT x LIKE 'A%', x LIKE 'a%' FROM (SELECT CAST(x'41ff' AS TEXT) AS x)"
+    assert sensitive.execute(query).fetchall() == [(1, 0)]
