@@ -11,7 +11,7 @@ that they call, they get the built-in's result, so no client can observe or stee
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from enum import IntEnum
 from functools import lru_cache, partial
@@ -116,13 +116,9 @@ class ClientFunctions:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._authorizer = Authorizer.for_connection(connection)
-        self._server_callees = set(callees.BUILT_IN_COLLATIONS)
-        self._server_argument_counts: dict[str, set[int]] = {}  # of functions that are not SQLite's own
         # Not the table pragma_function_list, which a user's table or view can shadow.
-        for name, is_of_sqlite, _, _, argument_count, _ in connection.execute("PRAGMA function_list"):
-            self._server_callees.add(Callee("function", sqltext.fold_case(str(name))))
-            if not is_of_sqlite:
-                self._server_argument_counts.setdefault(sqltext.fold_case(str(name)), set()).add(argument_count)
+        functions = tuple(connection.execute("PRAGMA function_list"))
+        self._server_callees, self._server_argument_counts = _index_server_functions(functions)
         self._indexes: dict[Registration, int] = {}  # the installed registrations, with their positions
         self._installations = 0
         self._replaced: set[Callee] = set()  # every built-in that was ever replaced here
@@ -395,6 +391,17 @@ class ClientFunctions:
 
     def _new_instance(self) -> int:
         return next(self._instances)
+
+
+@lru_cache(4)  # the function is pure, and connections differ only in their extensions
+def _index_server_functions(rows: tuple[Any, ...]) -> tuple[frozenset[Callee], Mapping[str, Set[int]]]:
+    """Return the server's callees, and the argument counts of the functions that are not SQLite's own."""
+    functions = (Callee("function", sqltext.fold_case(row[0])) for row in rows)
+    argument_counts: dict[str, set[int]] = {}
+    for name, is_of_sqlite, _, _, argument_count, _ in rows:
+        if not is_of_sqlite:
+            argument_counts.setdefault(sqltext.fold_case(name), set()).add(argument_count)
+    return frozenset((*callees.BUILT_IN_COLLATIONS, *functions)), argument_counts
 
 
 def define_function(
