@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.cli.installer import cluster_facts, k3s_script
-from dqlite_py.cli.installer.facts import Facts
+from dqlite_py.cli.installer.facts import Cluster, Facts
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.inheritance import inherit, inherit_less, keep_fitting, omission_warnings
 from dqlite_py.cli.installer.k3s import derived_secret
@@ -23,6 +23,7 @@ from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.survey import Outcome, Reply
 from dqlite_py.config import load
 from dqlite_py.config.inheritance import Offer
+from dqlite_py.errors import StartRefused
 from dqlite_py.server.offer import read_offer
 from harness import released
 from harness.processes import eventually
@@ -129,6 +130,45 @@ def test_a_repetition_drops_the_inherited_flags_that_conflict_with_its_own() -> 
     service = member(inherited, inherited_names=("heartbeat-interval", "max-txn-ops"))
     facts = keep_fitting(Situation(f"{inherited} --election-timeout=1000", service=service).facts(), find_fault)
     assert {*facts.settings.saved.without("server")} == {"--election-timeout=1000", "--max-txn-ops=9"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_kept"),
+    [
+        ("--snapshot-retention=90", "--snapshot-retention=90 --max-txn-ops=9", True),
+        ("--snapshot-retention=90", "--snapshot-retention=2", False),
+        ("--snapshot-retention=90", "", False),
+        ("", "--snapshot-retention=2", False),
+    ],
+)
+def test_a_repetition_keeps_an_inherited_destination_only_with_its_policy(
+    before: str, after: str, is_kept: bool
+) -> None:
+    inherited = f"{JOIN} --snapshot-schedule=@daily --snapshot-dir=/mnt/share"
+    service = member(f"{inherited} {before}", inherited_names=("snapshot-dir", "snapshot-schedule"))
+    saved = keep_fitting(Situation(f"{inherited} {after}", service=service).facts(), find_fault).settings.saved
+    assert (saved.value("snapshot-schedule"), bool(saved.value("snapshot-dir"))) == ("@daily", is_kept)
+
+
+@pytest.mark.parametrize(
+    ("words", "release", "variables", "warnings"),
+    [(JOIN, "", {}, 1), (JOIN, OLD, {}, 0), (JOIN, "", {"INSTALL_K3S_VERSION": NEW}, 0), ("--cluster-init", "", {}, 0)],
+)
+def test_a_join_warns_if_it_must_leave_the_release_to_the_script(words, release, variables, warnings) -> None:
+    situation = Situation(f"--k3s {words}", cluster=Cluster(k3s_release=release), environment=variables)
+    facts = replace(situation, k3s=replace(situation.k3s, program="")).facts()
+    assert len([*k3s_script.release_warnings(replace(facts, is_cluster_read=True))]) == warnings
+
+
+def test_another_member_tells_the_release_while_the_local_one_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    def client(_layout, url):
+        if url != "https://10.0.0.1:2379":
+            raise StartRefused(reason="the connection was refused")
+        return SimpleNamespace(read_release=lambda: OLD)
+
+    monkeypatch.setattr(cluster_facts, "own_client", client)
+    facts = Situation("--k3s", service=member(JOIN), installed_address="10.0.0.2").facts()
+    assert cluster_facts.with_local_state(facts, Cluster()).k3s_release == OLD
 
 
 def test_the_release_is_that_of_most_servers() -> None:

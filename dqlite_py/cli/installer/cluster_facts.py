@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Cluster, Contact, Facts
 from dqlite_py.cli.installer.flags import read_text
+from dqlite_py.cli.installer.installed import member_urls
 from dqlite_py.cli.installer.k3s_state import own_client, token_client
 from dqlite_py.cli.installer.membership import accepts_connections, own_cluster_id, own_member_id, recorded_dismissal
 from dqlite_py.cli.installer.settings import Settings
@@ -63,10 +64,17 @@ def with_local_state(facts: Facts, cluster: Cluster) -> Cluster:
     with suppress(DqliteError):  # the member is stopped, so the state is read after its start
         client = own_client(settings.layout, settings.local_url)
         cluster = replace(cluster, k3s=client.read_state(is_serializable=True))
-        if facts.has_new_k3s:
-            release = client.read_release() or find_k3s_release(read_text(Path(K3S_VERSION_FILE)))
-            cluster = replace(cluster, k3s_release=release)
-    return cluster
+    return replace(cluster, k3s_release=_running_release(facts)) if facts.has_new_k3s else cluster
+
+
+def _running_release(facts: Facts) -> str:
+    """Return k3s's release according to any member, or else the one that last ran on this machine, or ""."""
+    settings = facts.settings
+    for url in [settings.local_url] if facts.request.is_dry_run else member_urls(settings):
+        with suppress(DqliteError):  # that member is stopped
+            if release := own_client(settings.layout, url).read_release():
+                return release
+    return find_k3s_release(read_text(Path(K3S_VERSION_FILE)))
 
 
 def _with_offer(facts: Facts, cluster: Cluster, servers: Sequence[str], token: ClusterToken) -> Cluster:

@@ -65,12 +65,30 @@ def fetch_installer(facts: Facts) -> Step:
     return Step(f"copy {source or INSTALLER_URL} to {script}", apply)
 
 
-def inherited_release(facts: Facts) -> str:
-    """Return the cluster's release if the script downloads k3s and the operator has chosen none; otherwise ""."""
+def _is_release_open(facts: Facts) -> bool:
+    """Return whether the script downloads k3s, and the operator has chosen no release."""
     variables = facts.host.environment
     is_offline = variables.get(SKIP_DOWNLOAD) in ("true", "binary")
     is_offline |= variables.get("INSTALL_K3S_BIN_DIR_READ_ONLY") == "true"
-    return "" if is_offline or any(map(variables.get, _RELEASE_VARIABLES)) else facts.cluster.k3s_release
+    return not (is_offline or any(map(variables.get, _RELEASE_VARIABLES)))
+
+
+def inherited_release(facts: Facts) -> str:
+    """Return the cluster's release if the script should install it; otherwise ""."""
+    return facts.cluster.k3s_release if _is_release_open(facts) else ""
+
+
+def release_warnings(facts: Facts) -> Iterator[str]:
+    """Yield a warning if the script will choose the release for a cluster that may already run another."""
+    state, is_installed_now = facts.cluster.k3s, facts.sets_up_k3s and facts.k3s and facts.k3s.must_install
+    may_have_k3s = bool(state.bootstrap_keys) if state else facts.service.has_data
+    may_have_k3s |= bool(facts.settings.configured.value("server"))
+    is_unknown = facts.is_cluster_read and not facts.cluster.k3s_release
+    if is_installed_now and may_have_k3s and is_unknown and _is_release_open(facts):
+        yield (
+            "no server reports the cluster's release of k3s, so k3s's installer chooses one. If the cluster uses "
+            f"another, press Ctrl-C and repeat the command with {VERSION}"
+        )
 
 
 def run_installer(facts: Facts) -> Iterator[Step]:

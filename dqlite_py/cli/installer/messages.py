@@ -16,7 +16,7 @@ from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
 from dqlite_py.cli.installer.inheritance import omission_warnings
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
-from dqlite_py.cli.installer.k3s_script import SKIP_DOWNLOAD, variable_warnings
+from dqlite_py.cli.installer.k3s_script import SKIP_DOWNLOAD, release_warnings, variable_warnings
 from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import FALLBACK_COMMAND_DIRECTORY, Program
 from dqlite_py.cli.installer.report import current_report
@@ -56,7 +56,7 @@ def announce(facts: Facts, choices: Choices) -> None:
         say(printable(text))
     k3s_warnings = _k3s_warnings(facts, facts.k3s, choices) if facts.k3s and facts.sets_up_k3s else ()
     ignored = variable_warnings(facts) if facts.command is Command.INSTALL else ()
-    for text in (*choices.translation.warnings, *k3s_warnings, *ignored):
+    for text in (*choices.translation.warnings, *k3s_warnings, *release_warnings(facts), *ignored):
         warn(printable(text))
 
 
