@@ -13,6 +13,7 @@ from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
 from dqlite_py.status.overview import build_overview
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
+from dqlite_py.version import RELEASE
 
 NOW_S: Final = 1_798_077_600  # 2026-12-24 02:00 UTC
 NEWEST: Final = NOW_S // SAMPLE_INTERVAL_S
@@ -47,7 +48,7 @@ def report(
         tuple(members(names)),
         lacks_describe=False,
         description=admin_pb2.DescribeResponse(
-            version="0.3.0",
+            version=RELEASE.removesuffix(".dev0"),
             auth_enabled=True,
             files=[
                 admin_pb2.DatedFile(
