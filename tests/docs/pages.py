@@ -19,6 +19,8 @@ and how the block runs:
   if it is ``unrun`` here.
 - ``k3s``: tests/install/test_real_k3s.py runs the block with real k3s servers, even if it is
   ``unrun`` here.
+- ``service=NAME``: the block is a step of a procedure for installed services, which tests run with
+  ``follow`` of tests/install/recovery_pages.py.
 - ``package``: tests/install/test_system_packages.py runs the block.
 - ``kubeadm``, ``kubeadm-undo``: tests/install/test_kubeadm_migration.py runs the block.
 """

@@ -1,4 +1,4 @@
-"""Runs the manual's recovery procedures on machines with systemd.
+"""Runs the manual's procedures, by default those for recovery, on machines with systemd.
 
 A block belongs to a procedure by its fence word ``service=NAME``. With the word ``waits``, its command
 runs in a terminal of its own, and the next one is typed when the first has printed it.

@@ -14,7 +14,7 @@ from harness import REPOSITORY
 from harness.processes import eventually
 from harness.systemd.k3s import CONFIG, K3S_DATA
 from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
-from tests.docs.pages import code_blocks
+from tests.docs.pages import DOCS, code_blocks
 from tests.install.idle_k3s import K3S, add_idle_k3s
 from tests.install.k3s_page import PAGE
 from tests.install.roots import SYSTEMD_MACHINES
@@ -28,7 +28,22 @@ PROXIED = "dqlite-py sql app --endpoints https://127.0.0.1:2378 -c 'INSERT INTO 
 def test_the_readme_has_the_commands_of_the_guide() -> None:
     recipe = [block.text for block in code_blocks(REPOSITORY / "README.md") if "k3s" in block.words]
     headings = ("1. Create the cluster", "2. Join the other machines")
-    assert recipe == [block.text for heading in headings for block in code_blocks(PAGE, heading)]
+    guide = [block.text for heading in headings for block in code_blocks(PAGE, heading)]
+    assert recipe == [text.replace("dqlite-py service install", "sh install.sh") for text in guide]
+
+
+def test_other_pages_begin_with_the_commands_of_the_guide() -> None:
+    """The tests with real k3s take these commands from the guide."""
+    for page, section, headings in [
+        (
+            "migration.md",
+            "From k3s with SQLite",
+            ("Migrate the data", "2. Join the other machines", "3. Verify the cluster"),
+        ),
+        ("witness.md", "1. Install the two servers", ("1. Create the cluster", "2. Join the other machines")),
+    ]:
+        guide = [block.text for heading in headings for block in code_blocks(PAGE, heading)]
+        assert [block.text for block in code_blocks(DOCS / page, section)] == guide
 
 
 def test_a_join_token_carries_both_secrets() -> None:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from harness import REPOSITORY
 from harness.processes import eventually
 from harness.systemd.k3s import k3s_program
 from harness.systemd.machine import SystemdMachine, booted
@@ -22,7 +21,7 @@ from tests.install.k3s_namespaces import (
     wait_for_pods,
     wait_until_bound,
 )
-from tests.install.k3s_page import HEALTH, find_leader, type_block
+from tests.install.k3s_page import HEALTH, PAGE, find_leader, type_block
 from tests.install.k3s_pods import assert_containers_kept, deploy
 from tests.install.k3s_servers import K3S_NODES, copy_k3s, wait_for_nodes
 from tests.install.packages import PACKAGE_TOOLS, deb_of_checkout, install_deb
@@ -40,14 +39,14 @@ COMPACTIONS = "SELECT coalesce(max(version), 0) AS n FROM kv WHERE CAST(key AS T
 VERSIONS = "SELECT count(*) AS n FROM kv_history WHERE CAST(key AS TEXT) = '/registry/deployments/shop/web'"
 
 
-def install_by_readme(machines: list[SystemdMachine], k3s: Path) -> None:
+def install_by_guide(machines: list[SystemdMachine], k3s: Path) -> None:
     package = deb_of_checkout()
     for machine in machines:
         copy_k3s(machine, k3s)
         install_deb(machine, package)
-    for block in code_blocks(REPOSITORY / "README.md"):
-        if "service install --k3s" in block.text:
-            type_block(block, machines)
+    for heading in ("1. Create the cluster", "2. Join the other machines"):
+        (block,) = code_blocks(PAGE, heading)
+        type_block(block, machines)
     wait_for_nodes(machines)
 
 
@@ -83,7 +82,7 @@ def test_an_application_returns_after_two_compactions_and_a_change_of_the_leader
     k3s, history, restore = k3s_program(build=may_build), documented("history"), documented("restore")
     with booted(3, tmp_path) as machines:
         print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
-        install_by_readme(machines, k3s)
+        install_by_guide(machines, k3s)
         # The application is newer than the snapshots of the installation, so only the archive can have it.
         shop = create_shop(machines[0])
         deploy(machines, "bystander")
