@@ -1,0 +1,1 @@
+"""Kubernetes' conformance tests on three installed k3s servers; see README.md."""
