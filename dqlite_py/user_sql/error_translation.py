@@ -77,8 +77,10 @@ class FailedStatement:
         A user can make an index disagree with its table, for example by adding a column. Such an
         index is the same on every member, so a repair from another member's file would not help.
         """
-        message = f"{error}: run PRAGMA integrity_check, and REINDEX the indexes that it names"
-        return statement_error(self.number, apsw.SQLITE_CORRUPT, message)
+        remedy = "run PRAGMA integrity_check, and REINDEX the indexes that it names"
+        if "non-deterministic functions prohibited" in str(error):
+            remedy = "turn off PRAGMA case_sensitive_like, or register the schema's functions as deterministic"
+        return statement_error(self.number, apsw.SQLITE_CORRUPT, f"{error}: {remedy}")
 
     def _translate_sqlite_error(self, error: apsw.Error) -> StatementError:
         """Return SQLite's error with its offset mapped to the user's original text."""

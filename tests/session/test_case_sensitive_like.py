@@ -52,8 +52,9 @@ def test_the_pragma_cannot_make_an_index_inconsistent(connect, autocommit):
     index, insert = "CREATE INDEX capital ON t (name) WHERE name LIKE 'A%'", "INSERT INTO t VALUES ('ann')"
     sensitive.executescript(f"{ON}; CREATE TABLE t (name)")
     for sql in (index, insert, "SELECT * FROM t WHERE name LIKE 'A%'"):
-        with pytest.raises(sqlite3.DatabaseError, match="non-deterministic"), sensitive:
+        with pytest.raises(sqlite3.DatabaseError, match="non-deterministic") as raised, sensitive:
             sensitive.execute(sql)
+        assert "REINDEX" not in str(raised.value)
         plain.execute(sql)
     sensitive.executescript(f"PRAGMA case_sensitive_like = OFF; {insert}")
     assert plain.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
