@@ -134,6 +134,14 @@ def test_two_spellings_of_a_number_stay_text_only_if_they_may_be_versions(tmp_pa
         assert second_column(tmp_path, content) == (expected, list(order))
 
 
+@pytest.mark.parametrize(
+    ("name", "cell", "expected"),
+    [("pythonVersion", "3.10", "TEXT"), ("version", "3.0", "REAL"), ("firmware_size", "3.10", "REAL")],
+)
+def test_a_column_that_is_named_version_keeps_a_final_zero_that_counts(tmp_path, name, cell, expected):
+    assert second_column(tmp_path, f"a,{name}\nx,{cell}\ny,3.9\n") == (expected, [cell, "3.9"])
+
+
 def test_a_value_that_was_rounded_to_negative_zero_stays_a_number(tmp_path):
     assert second_column(tmp_path, "a,b\nx,0.0\ny,-0.0\nz,-1.5\n")[0] == "REAL"
 

@@ -19,6 +19,9 @@ RULES = {
     "`PRAGMA foreign_keys` in a transaction": lambda one: one.has("after foreign_keys in a transaction"),
     "Ctrl-C in the iterator of `executemany()`": lambda one: one.has("after Ctrl-C in a transaction"),
     "A CSV column has versions such as `1.3` and `1.30`": lambda one: one.has("versions", "two spellings", "TEXT"),
+    "A CSV column whose name ends with `version` has a cell such as `3.10`": lambda one: one.has(
+        "shortened version", "TEXT"
+    ),
     "A CSV column has quantities such as `10` and `10.00`": lambda one: one.has("no versions", "two spellings", "REAL"),
     "A script leaves a transaction open that has only read": lambda one: _now_exits_0(one) and one.has("open read"),
     "A script ends with `.quit` inside a transaction": lambda one: _now_exits_0(one) and one.has("open write", "quits"),

@@ -83,6 +83,8 @@ def _column_facts(name, cells):
     facts, spellings = {"versions" if name in VERSION_COLUMNS else "no versions"}, {*cells} - {""}
     try:
         facts.update(["two spellings"] * (len({*map(float, spellings)}) < len(spellings)))
+        if name.endswith("version") and any("." in one and str(float(one)) != one for one in spellings):
+            facts.add("shortened version")
     except ValueError:
         facts.add("text")
     return frozenset(facts)

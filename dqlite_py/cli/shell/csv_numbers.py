@@ -49,6 +49,7 @@ _DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_
 _PLAIN_NUMBERS: Final = _DOUBTFUL_POINTS | {Form.INTEGER, Form.POINT}
 _COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
 _VERSION: Final = re.compile(rf"{_WHOLE}(?:\.{_WHOLE})?")
+_SHORTENED_VERSION: Final = re.compile(rf"{_WHOLE}\.[1-9][0-9]*0")  # as a number, 3.10 would become 3.1
 _WORD: Final = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _VERSION_WORDS: Final = frozenset({"version", "ver", "release", "revision", "firmware"})
 _QUANTITY_WORDS: Final = frozenset(
@@ -88,6 +89,7 @@ class ColumnNumbers:
         self.suggests_thousands = False  # other cells speak against a decimal mark in that cell
         self.merged: tuple[str, str] | None = None  # two versions that are the same number, such as 1.3 and 1.30
         self._has_versions = _names_versions(name)  # None while that is possible
+        self._is_named_version = [word.lower() for word in _WORD.findall(name)[-1:]] == ["version"]
         self._loses_text_as_real = False
         self._cell_by_number: dict[float, str] = {}
         self._max_numbers = MAX_REMEMBERED_NUMBERS // column_count
@@ -106,6 +108,8 @@ class ColumnNumbers:
     def _look_for_versions(self, cell: str) -> None:
         if not (self._has_versions or _VERSION.fullmatch(cell)):  # such as 10.00, 0.05 or -1.5
             self._has_versions, self.merged = False, None
+        elif self._is_named_version and _SHORTENED_VERSION.fullmatch(cell):
+            self.merged = self.merged or (cell.rstrip("0"), cell)
         elif self.merged is None and (self._has_versions or "." in cell):  # 10 beside 10.0 suggests no version
             self._compare_with_earlier(cell)
 
