@@ -25,6 +25,9 @@ RULES = {
     "A CSV column has quantities such as `10` and `10.00`": lambda one: one.has("no versions", "two spellings", "REAL"),
     "A script leaves a transaction open that has only read": lambda one: _now_exits_0(one) and one.has("open read"),
     "A script ends with `.quit` inside a transaction": lambda one: _now_exits_0(one) and one.has("open write", "quits"),
+    "The first line of `snapshot restore` without `--revision` or `--until`": lambda one: (
+        one.has("same after the first line") and ": Source: revision " in one.old.action
+    ),
 }
 
 

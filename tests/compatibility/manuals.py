@@ -17,7 +17,7 @@ from harness import REPOSITORY
 from harness.machines import Machines
 from harness.processes import WaitTimeout
 from tests.compatibility.transcripts import Observation
-from tests.docs.pages import RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks
+from tests.docs.pages import RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks, matches_output
 
 MACHINES = 4
 PAGE_TESTS = "tests/docs/test_pages.py"
@@ -85,5 +85,7 @@ def _observe(runner, block):
         runner.run_block(block)
     except (AssertionError, WaitTimeout, subprocess.TimeoutExpired) as error:
         runner.starting.clear()
+        if "output" in block.words and matches_output("...\n" + block.text.partition("\n")[2], runner.printed):
+            facts |= {"same after the first line"}
         return Observation(action, "failed", message=str(error)[-1500:], facts=facts)
     return Observation(action, facts=facts)

@@ -80,6 +80,11 @@ class CodeBlock:
         return next((word[len(name) + 1 :] for word in self.words if word.startswith(f"{name}=")), "")
 
 
+def matches_output(shown: str, printed: str) -> bool:
+    """Return whether a command has printed what a page shows, where ``...`` stands for any text."""
+    return bool(re.fullmatch(".*?".join(map(re.escape, shown.split("..."))), printed, re.DOTALL))
+
+
 def code_blocks(page: Path, heading: str = "") -> list[CodeBlock]:
     """Return the code blocks of a page in order, or only those between ``heading`` and the next one."""
     text = page.read_text()
@@ -130,8 +135,7 @@ class PageRunner:
         if "output" in block.words:
             if self.skipped_last_block:
                 return
-            parts = map(re.escape, block.text.split("..."))
-            if not re.fullmatch(".*?".join(parts), self.printed, re.DOTALL):
+            if not matches_output(block.text, self.printed):
                 raise AssertionError(f"{block.location}: printed was\n{self.printed}")
             return
         if "alone" in block.words:
