@@ -151,6 +151,24 @@ def test_a_repetition_keeps_an_inherited_destination_only_with_its_policy(
 
 
 @pytest.mark.parametrize(
+    ("destination", "added", "retention"),
+    [
+        ("", "--snapshot-dir=/mnt/share", "90"),
+        ("", "--snapshot-max-age=2400h", "90"),
+        ("--snapshot-dir=/mnt/share", "--snapshot-max-age=2400h --snapshot-mirror=/mnt/other", "90"),
+        ("--snapshot-dir=/mnt/share", "--snapshot-max-age=2400h", ""),
+    ],
+)
+def test_a_repetition_keeps_an_inherited_retention_unless_backups_return_to_the_local_disk(
+    destination: str, added: str, retention: str
+) -> None:
+    inherited = f"--snapshot-schedule=@daily --snapshot-retention=90 {destination}"
+    service = member(f"{JOIN} {inherited}", inherited_names=tuple(map(name_of, inherited.split())))
+    facts = keep_fitting(Situation(f"{JOIN} {inherited} {added}", service=service).facts(), find_fault)
+    assert (find_fault(facts), facts.settings.saved.value("snapshot-retention")) == ("", retention)
+
+
+@pytest.mark.parametrize(
     ("words", "release", "variables", "warnings"),
     [(JOIN, "", {}, 1), (JOIN, OLD, {}, 0), (JOIN, "", {"INSTALL_K3S_VERSION": NEW}, 0), ("--cluster-init", "", {}, 0)],
 )

@@ -56,18 +56,27 @@ def keep_fitting(facts: Facts, find_fault: Callable[[Facts], str]) -> Facts:
 
     if not (names and facts.command is Command.INSTALL and facts.request.flags):
         return facts
-    inherited = settings.saved.only(either_form(names))
-    own = settings.saved.without(either_form(names))
-    # The previous flags were the cluster's, or else no destination was inherited.
-    lost = (word for word in facts.service.saved.only(_RETENTION) if word not in settings.saved)
-    unsafe = _unsafe(facts.service.saved, own, inherited, dict.fromkeys(lost, "the retention has changed"))
-    safe = tuple(name for name in names if name not in map(name_of, unsafe))
+    safe = tuple(map(name_of, _still_safe(facts)))
     if not find_fault(whole := keeping(safe)):
         return whole
     kept: tuple[str, ...] = ()
     for name in (*safe, *safe):
         kept += () if name in kept or find_fault(keeping((*kept, name))) else (name,)
     return keeping(kept)
+
+
+def _still_safe(facts: Facts) -> Flags:
+    """Return the inherited flags of a repeated join, without the destinations if it changes the retention.
+
+    Dropping the retention could delete backups, so it stays unless the backups return to the local disk.
+    """
+    saved, names = facts.settings.saved, either_form(facts.service.inherited_names)
+    inherited = saved.only(names)
+    if {*saved.only(_RETENTION)} == {*facts.service.saved.only(_RETENTION)}:
+        return inherited
+    if inherited.only("snapshot-dir") and not saved.without(names).values(DESTINATION_FLAGS):
+        inherited = inherited.without(f"{_RETENTION}|snapshot-changes")
+    return inherited.without(DESTINATION_FLAGS)
 
 
 def inherit_less(facts: Facts, reason: str) -> Facts | None:
@@ -83,19 +92,20 @@ def inherit_less(facts: Facts, reason: str) -> Facts | None:
 
 def _with(facts: Facts, words: list[str], omitted: Mapping[str, str]) -> Facts:
     own = Flags(tuple(word for word in facts.settings.saved if word not in facts.inheritance.flags))
-    configured = Flags(tuple(word for word in facts.settings.configured if word not in facts.inheritance.flags))
-    omitted = {**omitted, **_unsafe(_offered(facts), configured, Flags(tuple(words)), omitted)}
+    omitted = {**omitted, **_unsafe(facts, Flags(tuple(words)), omitted)}
     words = [word for word in words if word not in omitted]
     variables = _public_variables(facts) if any(map(_is_bucket, words)) else {}
     settings = revised(facts.settings, own.plus(words), facts.settings.address)
     return replace(facts, settings=settings, inheritance=Inheritance(Flags(tuple(words)), variables, omitted))
 
 
-def _unsafe(offered: Flags, own: Flags, taken: Flags, omitted: Mapping[str, str]) -> dict[str, str]:
+def _unsafe(facts: Facts, taken: Flags, omitted: Mapping[str, str]) -> dict[str, str]:
     """Return the flags that would do harm without the omitted or overridden ones, each with the reason.
 
     A server applies its retention to all backups in a shared destination, and a bucket's policy could fill a disk.
     """
+    offered, inherited = _offered(facts), facts.inheritance.flags
+    own = Flags(tuple(word for word in facts.settings.configured if word not in inherited))
     reason = next((omitted[word] for word in Flags(tuple(omitted)).only(f"snapshot-(dir|recipients)|{_RETENTION}")), "")
     for word in own.only(f"snapshot-dir|{_RETENTION}"):
         reason = reason or ("" if word in offered else f"this machine has another --{name_of(word)}")
