@@ -6,6 +6,7 @@ Existing cgroups are never changed. The ledger removes each new one.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -40,11 +41,11 @@ class Cgroup:
 
 
 class MemoryCgroup(Cgroup):
-    """A cgroup below that of this process, limited to ``limit_bytes`` without swap. Raises NoCgroup."""
+    """A cgroup that is limited to ``limit_bytes`` without swap. Raises NoCgroup."""
 
     def __init__(self, name: str, limit_bytes: int, ledger: ResourceLedger) -> None:
         try:
-            super().__init__(*_own_memory_cgroup(), name, ledger)
+            super().__init__(*parent_cgroup(CGROUP_ROOT, OWN_CGROUPS.read_text(), "memory"), name, ledger)
             self._limit(limit_bytes)
         except OSError as error:
             raise NoCgroup(f"cannot create a memory cgroup: {error}") from error
@@ -92,30 +93,30 @@ class CpuCgroup(Cgroup):
         return CGROUP_ROOT / controller / _paths_by_controller(Path(f"/proc/{pid}/cgroup").read_text())[controller]
 
 
-def parent_cgroup(root: Path, memberships: str) -> tuple[int, Path]:
-    """Return the cgroup version, and the nearest cgroup whose children can have a CPU limit.
+def parent_cgroup(root: Path, memberships: str, controller: str = "cpu") -> tuple[int, Path]:
+    """Return the cgroup version, and the nearest cgroup whose children have a controller.
 
-    ``memberships`` is the text of /proc/self/cgroup. In version 2 the result is usually an ancestor,
-    because a cgroup with processes cannot enable controllers for its children. Raises NoCgroup.
+    ``memberships`` is the text of /proc/self/cgroup. Raises NoCgroup.
     """
     paths = _paths_by_controller(memberships)
-    if "cpu" in paths:
-        return 1, root / "cpu" / paths["cpu"]
-    own = paths.get("", Path())
+    if controller in paths:
+        return 1, root / controller / paths[controller]
+    return 2, v2_parent_cgroup(root, memberships, [controller])
+
+
+def v2_parent_cgroup(root: Path, memberships: str, controllers: Sequence[str]) -> Path:
+    """Return the nearest cgroup of version 2 whose children have all these controllers. Raises NoCgroup.
+
+    The result is usually an ancestor, because a cgroup with processes cannot enable controllers for its children.
+    """
+    own = _paths_by_controller(memberships).get("", Path())
     for path in (own, *own.parents):
-        if _enables(root / path, "cpu"):
-            return 2, root / path
-    raise NoCgroup(f"the cpu controller is not enabled; run `echo +cpu >{root}/cgroup.subtree_control`")
-
-
-def _own_memory_cgroup() -> tuple[int, Path]:
-    paths = _paths_by_controller(OWN_CGROUPS.read_text())
-    if "memory" in paths:
-        return 1, CGROUP_ROOT / "memory" / paths["memory"]
-    own = CGROUP_ROOT / paths.get("", Path())
-    if not _enables(own, "memory"):
-        raise NoCgroup(f"{own} does not enable the memory controller for its children")
-    return 2, own
+        if all(_enables(root / path, name) for name in controllers):
+            return root / path
+    raise NoCgroup(
+        f"the {' or '.join(controllers)} controller is not enabled; "
+        "prefix the command with `systemd-run --scope --property=Delegate=yes`"
+    )
 
 
 def _paths_by_controller(memberships: str) -> dict[str, Path]:

@@ -1,5 +1,5 @@
 # The checks of `make nightly` that suit a hosted runner, each in its own job with its own seed.
-# The others need Debian, cgroup v1, more programs or an idle machine; see tests/README.md.
+# The others need Debian, more programs or an idle machine; see tests/README.md.
 name: nightly
 
 on:

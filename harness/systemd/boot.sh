@@ -10,15 +10,23 @@ show() {
     mount --bind -o ro "$1" "$root$2"
 }
 
-# Mount what a kubelet and its containers need, without access to the real machine's settings.
-allow_containers() {
-    # In this namespace, the root of each hierarchy is the cgroup that the caller has made.
+# In this namespace, the root of each hierarchy is the cgroup that the caller has made.
+mount_cgroups() {
+    # Only containers need controllers, which a host has either in version 1 or in version 2.
+    if [ ! -d etc/containerd ] || ! grep -q '^[0-9]*:memory:' proc/self/cgroup; then
+        mount -t cgroup2 cgroup2 sys/fs/cgroup
+        return
+    fi
     mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
     mount --mkdir -t cgroup2 cgroup2 sys/fs/cgroup/unified
     while IFS=: read -r _ controllers _; do
         case $controllers in '' | name=*) continue ;; esac
         mount --mkdir -t cgroup -o "$controllers" cgroup "sys/fs/cgroup/$controllers"
     done <proc/self/cgroup
+}
+
+# Mount what a kubelet and its containers need, without access to the real machine's settings.
+allow_containers() {
     # The kubelet would change these settings for the whole kernel. It finds files with its values instead.
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
@@ -57,7 +65,8 @@ mkdir dev/pts
 mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
 ln -s pts/ptmx dev/ptmx
 ln -s /proc/self/fd dev/fd
-if [ -d etc/containerd ]; then allow_containers; else mount -t cgroup2 cgroup2 sys/fs/cgroup; fi
+mount_cgroups
+if [ -d etc/containerd ]; then allow_containers; fi
 
 pivot_root . .
 umount --lazy .

@@ -1,10 +1,15 @@
-"""Control groups for the test machines, below the cgroup of the test itself."""
+"""Control groups for the test machines, on hosts with only cgroup v2 and on those with controllers of v1."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 from pathlib import Path
+
+from harness.cgroups import CGROUP_ROOT, OWN_CGROUPS, NoCgroup, v2_parent_cgroup
+
+KUBELET_CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
 
 
 def own_cgroup() -> Path | None:
@@ -25,14 +30,47 @@ def own_v1_cgroups() -> dict[str, Path]:
     return {name: group for name, group in groups.items() if name.isidentifier() and os.access(group, os.W_OK)}
 
 
-def make_cgroup() -> Path:
-    """Return a new, empty cgroup."""
-    parent = own_cgroup()
-    assert parent is not None
-    return _make_below(parent)
+def why_no_controllers() -> str:
+    """Return why a machine cannot have the controllers that containers need, or "" if it can."""
+    try:
+        _parent(with_controllers=True)
+    except (NoCgroup, OSError) as reason:
+        return str(reason)
+    return ""
 
 
-def make_v1_cgroups() -> list[Path]:
+def make_cgroups(*, with_controllers: bool) -> list[Path]:
+    """Return a machine's new, empty cgroups, of which the first is of version 2. Raises NoCgroup."""
+    group = _make_below(_parent(with_controllers=with_controllers))
+    return [group, *(_make_v1_cgroups() if with_controllers else ())]
+
+
+def namespace_launcher(groups: list[Path]) -> list[str]:
+    """Return the command prefix that runs a program in a cgroup namespace whose roots are from ``make_cgroups``.
+
+    A cgroup of version 2 can pass controllers on only if it has no processes. The program therefore
+    starts in the child init.scope, where systemd would put itself.
+    """
+    leaf = groups[0] / "init.scope"
+    leaf.mkdir()
+    return [*_launcher(groups), "unshare", "--cgroup", *_launcher([leaf])]
+
+
+def _launcher(groups: list[Path]) -> list[str]:
+    moves = "".join(f"echo $$ >{shlex.quote(str(group))}/cgroup.procs && " for group in groups)
+    return ["sh", "-c", f'{moves}exec "$@"', "sh"]
+
+
+def _parent(*, with_controllers: bool) -> Path:
+    own = own_cgroup()
+    if own is None:
+        raise NoCgroup("there is no writable cgroup v2 hierarchy")
+    if with_controllers and "memory" not in own_v1_cgroups():
+        return v2_parent_cgroup(CGROUP_ROOT, OWN_CGROUPS.read_text(), KUBELET_CONTROLLERS)
+    return own
+
+
+def _make_v1_cgroups() -> list[Path]:
     """Return a new, empty cgroup in each hierarchy of cgroup v1."""
     groups = [_make_below(parent) for parent in {*own_v1_cgroups().values()}]
     for group in groups:

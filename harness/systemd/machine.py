@@ -8,7 +8,6 @@ namespaces and cgroup, which enforces the sandbox of a unit as the system manage
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import signal
 import subprocess
@@ -76,19 +75,18 @@ class SystemdMachine:
 
     def boot(self) -> None:
         """Start systemd, which starts the enabled services; do not wait for these."""
-        self.cgroup = group = cgroups.make_cgroup()
-        groups = [group, *(cgroups.make_v1_cgroups() if (self.path / "etc/containerd").exists() else ())]
+        groups = cgroups.make_cgroups(with_controllers=(self.path / "etc/containerd").exists())
+        self.cgroup = group = groups[0]
         for one in groups:
             self._power.callback(cgroups.remove_cgroup, one)
-        moves = "".join(f"echo $$ >{shlex.quote(str(one))}/cgroup.procs && " for one in groups)
         ready = self.path / "run/systemd/private"
         ready.unlink(missing_ok=True)
         with (self.path / "var/log/units/systemd.log").open("ab") as log:
             boot = subprocess.Popen(
                 [
-                    *("sh", "-c", f'{moves}exec "$@"', "sh", *self.launcher),
+                    *(*cgroups.namespace_launcher(groups), *self.launcher),
                     *(*self._network, "unshare", "--mount", "--propagation=private", "--uts"),
-                    *("--ipc", "--cgroup", "--pid", "--kill-child", "bash", str(HERE / "boot.sh")),
+                    *("--ipc", "--pid", "--kill-child", "bash", str(HERE / "boot.sh")),
                     *(str(self.path), self.name),
                     *(f"{here}={there}" for there, here in self._visible().items()),
                 ],

@@ -9,7 +9,7 @@ import os
 import tarfile
 from pathlib import Path
 
-from harness.systemd.cgroups import own_v1_cgroups
+from harness.systemd.cgroups import why_no_controllers
 from harness.systemd.machine import UNITS, SystemdMachine
 from tests.kit.requirements import Requirement, program
 
@@ -59,7 +59,7 @@ CONTAINERS = (
     program("runc", "runc"),
     program(f"{CNI_PLUGINS}/loopback", "containernetworking-plugins"),
     Requirement("busybox-static", _why_no_static_busybox),
-    Requirement("cgroup-v1", lambda: "" if "memory" in own_v1_cgroups() else "boot with cgroup v1 controllers"),
+    Requirement("cgroup-controllers", why_no_controllers),
 )
 
 

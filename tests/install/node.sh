@@ -8,12 +8,15 @@ hostname node
 for directory in /run /var/log /var/lib; do mount -t tmpfs tmpfs "$directory"; done
 
 # In this namespace, the root of each hierarchy is the cgroup that the caller has made.
-mount -t tmpfs tmpfs /sys/fs/cgroup
-while IFS=: read -r _ controllers _; do
-    case $controllers in '' | name=*) continue ;; esac
-    mkdir "/sys/fs/cgroup/$controllers"
-    mount -t cgroup -o "$controllers" cgroup "/sys/fs/cgroup/$controllers"
-done </proc/self/cgroup
+if grep -q '^[0-9]*:memory:' /proc/self/cgroup; then
+    mount -t tmpfs tmpfs /sys/fs/cgroup
+    while IFS=: read -r _ controllers _; do
+        case $controllers in '' | name=*) continue ;; esac
+        mount --mkdir -t cgroup -o "$controllers" cgroup "/sys/fs/cgroup/$controllers"
+    done </proc/self/cgroup
+else
+    mount -t cgroup2 cgroup2 /sys/fs/cgroup
+fi
 
 # The kubelet would change these settings of the real machine's kernel. It finds its values instead.
 mount --bind -o ro /proc/sys /proc/sys

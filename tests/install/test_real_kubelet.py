@@ -14,7 +14,7 @@ import pytest
 
 from harness.machines import Machine, Machines
 from harness.processes import eventually
-from harness.systemd.cgroups import make_v1_cgroups, remove_cgroup
+from harness.systemd.cgroups import make_cgroups, namespace_launcher, remove_cgroup
 from harness.toolchains import conda_programs
 from tests.docs.control_plane import CONFIG, STORE, VERSION, ControlPlane, programs
 from tests.docs.pages import PageRunner, member_command
@@ -37,16 +37,16 @@ pytestmark = [
 
 @contextmanager
 def running_node(machine: Machine) -> Iterator[None]:
-    """Run node.sh in new cgroups below those of this process. All its containers end with it."""
+    """Run node.sh in new cgroups. All its containers end with it."""
     kubelet = conda_programs("kubernetes-node", VERSION, build=True) / "kubelet"
     (machine.folder / "kubeconfig").write_text(json.dumps(CONFIG))
     (machine.folder / "image.tar").write_bytes(image())
-    groups = make_v1_cgroups()
+    groups = make_cgroups(with_controllers=True)
     try:
         # `ip netns exec` mounts a new /sys, so the cgroups are reached through this process's root.
-        moves = "".join(f"echo $$ >/proc/{os.getpid()}/root{group}/cgroup.procs && " for group in groups)
+        launcher = shlex.join(namespace_launcher([Path(f"/proc/{os.getpid()}/root{group}") for group in groups]))
         script = shlex.join(["bash", str(Path(__file__).with_name("node.sh")), str(kubelet)])
-        machine.serve(f"{moves}exec unshare --mount --uts --cgroup --pid --fork --mount-proc --kill-child {script}")
+        machine.serve(f"exec {launcher} unshare --mount --uts --pid --fork --mount-proc --kill-child {script}")
         yield
     finally:
         machine.die()

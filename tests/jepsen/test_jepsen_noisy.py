@@ -218,17 +218,19 @@ def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
 def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
     controllers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "own").write_text("0::/\n")
+    (tmp_path / "own").write_text("0::/session\n")
+    (tmp_path / "session").mkdir()
+    (tmp_path / "session/cgroup.subtree_control").write_text("")
     (tmp_path / "cgroup.subtree_control").write_text(controllers)
     monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(cgroups, "OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr(cgroups, "_has_swap", lambda: False)
     ledger = ResourceLedger(0, tmp_path / "ledger.json")
     if "memory" in controllers:
-        cgroup = cgroups.MemoryCgroup("n1", 512 * MB, ledger)
-        assert (cgroup.path / "memory.max").read_text() == "512000000"
+        cgroups.MemoryCgroup("n1", 512 * MB, ledger)
+        assert (tmp_path / "n1/memory.max").read_text() == "512000000"
     else:
-        with pytest.raises(cgroups.NoCgroup, match="does not enable the memory controller"):
+        with pytest.raises(cgroups.NoCgroup, match="memory"):
             cgroups.MemoryCgroup("n1", 512 * MB, ledger)
     assert (tmp_path / "cgroup.subtree_control").read_text() == controllers
 
