@@ -1,10 +1,12 @@
 # Pushing the tag vX.Y.Z builds that release and attaches its files to a draft, which a maintainer
-# then publishes. The workflow runs no tests: CONTRIBUTING.md lists the checks that precede the tag.
+# then publishes. A manual run builds and tests the same files, but creates no draft. The workflow
+# runs only a smoke test: CONTRIBUTING.md lists the checks that precede the tag.
 name: release
 
 on:
   push:
     tags: ["v[0-9]+.[0-9]+.[0-9]+"]
+  workflow_dispatch:
 
 permissions: {}
 
@@ -22,6 +24,7 @@ jobs:
         with:
           python-version: "3.11" # the packages bundle the same version, from Debian 12
       - name: Check that the tag matches the version
+        if: github.event_name == 'push'
         run: |
           release=$(python -c 'import runpy; print(runpy.run_path("dqlite_py/version.py")["RELEASE"])')
           if [ "v$release" != "$GITHUB_REF_NAME" ]; then
@@ -49,9 +52,31 @@ jobs:
           path: ${{ runner.temp }}/export/dist
           if-no-files-found: error
 
+  smoke-test:
+    needs: build
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 15
+    permissions:
+      contents: read
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Install the package, write, and restore a snapshot
+        run: sudo sh deploy/packages/smoke-test.sh dist/dqlite-py_*_"$(dpkg --print-architecture)".deb
+
   # Only this job can write to the repository, and it runs none of the build's tools.
   draft:
-    needs: build
+    if: github.event_name == 'push'
+    needs: smoke-test
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
