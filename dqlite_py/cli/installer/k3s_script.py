@@ -16,7 +16,7 @@ from urllib.request import urlopen
 from dqlite_py.cli.installer.facts import Facts, K3sFacts
 from dqlite_py.cli.installer.k3s import DATASTORE_KEYS, K3S_UNIT, TOKEN_VARIABLE, K3s
 from dqlite_py.cli.installer.layout import Layout
-from dqlite_py.cli.installer.steps import Step, execute, remove, say, warn, write_file
+from dqlite_py.cli.installer.steps import Step, execute, make_durable, remove, say, warn, write_file
 from dqlite_py.config.inheritance import find_k3s_release
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.trust import verifying_context
@@ -99,6 +99,7 @@ def run_installer(facts: Facts) -> Iterator[Step]:
     environment = {key: value for key, value in facts.host.environment.items() if key != TOKEN_VARIABLE}
     environment["INSTALL_K3S_SKIP_ENABLE"] = "true"
     yield Step(f"run {release and f'{VERSION}={release} '}sh {script}", partial(_install, script, environment, release))
+    yield Step("write k3s's files to the disk", make_durable, is_change=False)  # only then may the script go
     note = partial(write_file, untried_flags_file(layout), environment.get("INSTALL_K3S_EXEC", ""), 0o600)
     yield Step(f"write {untried_flags_file(layout)}", note)
     yield remove(script)

@@ -15,6 +15,7 @@ from pathlib import Path
 from stat import S_IMODE
 
 from dqlite_py.cli.installer.debian_policy import POLICY_PROGRAM, is_forbidden
+from dqlite_py.cli.installer.durability import sync_installation
 from dqlite_py.cli.installer.layout import UMASK
 from dqlite_py.cli.installer.report import current_report
 from dqlite_py.errors import DqliteError, StartRefused
@@ -35,9 +36,9 @@ class Step:
 
 
 def carry_out(plan: Iterable[Step], *, is_dry_run: bool) -> None:
-    """Apply the needed steps in order, or only print them. Raises StartRefused at the first failure."""
+    """Apply the needed steps in order and durably, or only print them. Raises StartRefused at the first failure."""
     os.umask(UMASK)
-    report = current_report()
+    report, has_applied = current_report(), False
     for step in plan:
         if not (need := _need(step)):
             continue
@@ -48,10 +49,21 @@ def carry_out(plan: Iterable[Step], *, is_dry_run: bool) -> None:
             report.planned_files |= dict.fromkeys(map(str, step.files), details or step.description)
         else:
             _apply(step)
+            has_applied = True
         if step.is_change:
             report.changes.append(f"{step.description}{reason}")
         if step.unit:
             report.restarts.append(step.unit)
+    if has_applied:
+        make_durable()
+
+
+def make_durable() -> None:
+    """Write all changes so far to the disk. A failure is only a warning, because it may concern unrelated files."""
+    try:
+        sync_installation()
+    except OSError as error:
+        warn(f"cannot synchronize the file system of {error.filename}: {error.strerror}. Check its disk")
 
 
 def _need(step: Step) -> bool | str:
