@@ -15,9 +15,9 @@ def sync_installation() -> None:
 
     ``os.sync`` would also wait for every other one, such as an unreachable network volume of a pod.
     """
-    k3s_directory = os.environ.get("INSTALL_K3S_BIN_DIR") or "/usr/local/bin"
-    programs = (sys.prefix, SCRIPT_PREFIX, FALLBACK_COMMAND_DIRECTORY, k3s_directory)
-    paths = map(Path, (*programs, "/var/lib/rancher/k3s", "/etc"))
+    k3s_directory = Path(os.environ.get("INSTALL_K3S_BIN_DIR") or "/usr/local/bin")
+    programs = (Path(sys.prefix), SCRIPT_PREFIX, FALLBACK_COMMAND_DIRECTORY, k3s_directory)
+    paths = (*programs, Path("/var/lib/rancher/k3s"), Path("/etc"))
     for path in {path.stat().st_dev: path for path in paths if os.access(path, os.R_OK)}.values():
         descriptor = os.open(path, os.O_RDONLY)
         try:
