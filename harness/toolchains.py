@@ -17,7 +17,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 BUILD_TIMEOUT_S = 3600.0  # k3s took most of it on a busy machine with two cores
@@ -136,6 +136,27 @@ def built(tool: str, sources: str, package: str, make: Callable[[Path], None], *
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     return place
+
+
+def cached_directory(name: str, make: Callable[[Path], None]) -> Path:
+    """Return a directory of the cache that ``make`` has filled. Concurrent test runs build it once."""
+    place = cache() / name
+    (cache() / "locks").mkdir(parents=True, exist_ok=True)
+    with (cache() / "locks" / name).open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not place.exists():
+            with tempfile.TemporaryDirectory(prefix="building-", dir=cache()) as scratch:
+                folder = Path(scratch, name)
+                folder.mkdir()
+                make(folder)
+                folder.rename(place)
+    return place
+
+
+def digest_of_files(files: Iterable[Path], text: str) -> str:
+    """Return a short digest of a text and of the names and contents of files, in any order."""
+    contents = sorted(path.name.encode() + path.read_bytes() for path in files)
+    return hashlib.sha256(b"\0".join([text.encode(), *contents])).hexdigest()[:16]
 
 
 def _requirement_name(tool: str, sources: str) -> str:

@@ -6,27 +6,25 @@ the content of the wheel, so they include changes that are not committed.
 
 from __future__ import annotations
 
-import fcntl
-import hashlib
 import platform
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Literal
 
 from harness import REPOSITORY, released
 from harness.systemd.machine import SystemdMachine
-from harness.toolchains import cache
+from harness.toolchains import cache, cached_directory, digest_of_files
 from tests.install.roots import build_tools, wheel_of_checkout
 from tests.kit.requirements import program
 
 Format = Literal["deb", "rpm"]
 
 BUILD_TIMEOUT_S = 1800.0
-KEPT_PACKAGES = 6  # each takes 60 MB, and every change to the program makes a new one
+HOST = platform.machine()
+KEPT_PACKAGES = 8  # each takes 60 MB, and every change to the program makes a new one
 # The requirements of a test that builds or installs a package.
 PACKAGE_TOOLS = (program("go", "golang"), program("apt-get", "apt"), program("dpkg", "dpkg"))
 # After a reboot, boot.sh mounts the same overlay. It hides the policy-rc.d of a host that is a container.
@@ -44,11 +42,11 @@ def deb_of_checkout() -> Path:
     return package_of_checkout("deb")
 
 
-def package_of_checkout(kind: Format, version: str = "") -> Path:
-    """Return a package of the checkout for this machine, which reports ``version`` if one is given."""
+def package_of_checkout(kind: Format, version: str = "", architecture: str = HOST) -> Path:
+    """Return a package of the checkout, which reports ``version`` if one is given."""
     with tempfile.TemporaryDirectory() as scratch:
         wheel = Path(wheel_of_checkout(build_tools(), Path(scratch)))
-        runtime = _runtime()
+        runtime = _runtime(architecture)
 
         def make(folder: Path) -> None:
             tree = Path(scratch, "tree")
@@ -61,7 +59,7 @@ def package_of_checkout(kind: Format, version: str = "") -> Path:
 
         sources = [wheel, REPOSITORY / "onefile/program.sh", *(REPOSITORY / "deploy/packages").rglob("*.*")]
         sources += (REPOSITORY / "docs").glob("*.md")
-        folder = _cached(f"package-{kind}-{_digest(sources, f'{runtime} {version}')}", make)
+        folder = cached_directory(f"package-{kind}-{digest_of_files(sources, f'{runtime} {version}')}", make)
     folder.touch()
     for old in sorted(cache().glob("package-*"), key=lambda path: path.stat().st_mtime)[:-KEPT_PACKAGES]:
         shutil.rmtree(old, ignore_errors=True)  # another test run may be removing it too
@@ -69,10 +67,10 @@ def package_of_checkout(kind: Format, version: str = "") -> Path:
     return package
 
 
-def deb_of_release(commit: str) -> Path:
+def deb_of_release(commit: str, architecture: str = HOST) -> Path:
     """Return a .deb with a release's program and package scripts, and the checkout's dependencies."""
     released.source(commit)  # raises NotInClone
-    runtime = _runtime()
+    runtime = _runtime(architecture)
 
     def make(folder: Path) -> None:
         with tempfile.TemporaryDirectory() as scratch:
@@ -84,7 +82,7 @@ def deb_of_release(commit: str) -> Path:
             _run_script("onefile/program.sh", sys.executable, wheel, tree, checkout=source)
             _run_script("deploy/packages/build.sh", sys.executable, tree, folder, "deb", checkout=source)
 
-    (package,) = _cached(f"released-deb-{commit}-{runtime.parent.name}", make).iterdir()
+    (package,) = cached_directory(f"released-deb-{commit}-{runtime.parent.name}", make).iterdir()
     return package
 
 
@@ -100,34 +98,15 @@ def install_deb(machine: SystemdMachine, package: Path) -> None:
     machine.check_output(f"dpkg --install {copy_package(machine, package)}")
 
 
-def _runtime() -> Path:
-    """Return the tree with Python and the dependencies for this machine."""
+def _runtime(architecture: str) -> Path:
+    """Return the tree with Python and the dependencies."""
     sources = [REPOSITORY / "onefile" / name for name in ("runtime.sh", "python.sh", "dqlite-py.sh")]
     sources += (REPOSITORY / "dqlite_py/requirements").glob("*.txt")
 
     def make(folder: Path) -> None:
-        _run_script("onefile/runtime.sh", sys.executable, platform.machine(), folder / "tree")
+        _run_script("onefile/runtime.sh", sys.executable, architecture, folder / "tree")
 
-    return _cached(f"runtime-{_digest(sources, sys.version)}", make) / "tree"
-
-
-def _cached(name: str, make: Callable[[Path], None]) -> Path:
-    """Return a directory of the cache that ``make`` has filled. Concurrent test runs build it once."""
-    place = cache() / name
-    with (cache() / "packages.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not place.exists():
-            with tempfile.TemporaryDirectory(prefix="building-", dir=cache()) as scratch:
-                folder = Path(scratch, name)
-                folder.mkdir()
-                make(folder)
-                folder.rename(place)
-    return place
-
-
-def _digest(files: Iterable[Path], text: str) -> str:
-    contents = sorted(path.name.encode() + path.read_bytes() for path in files)
-    return hashlib.sha256(b"\0".join([text.encode(), *contents])).hexdigest()[:16]
+    return cached_directory(f"runtime-{architecture}-{digest_of_files(sources, sys.version)}", make) / "tree"
 
 
 def _run_script(*words: str | Path, checkout: Path = REPOSITORY) -> None:

@@ -1,0 +1,1 @@
+"""Whole Debian machines, each with its own kernel and disk, under QEMU's software emulation."""
