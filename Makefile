@@ -14,7 +14,7 @@ LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 WITH_TRANSCRIPTS := RAFT_TESTDATA="$$(sh .ci/raft-testdata)"
 
-.PHONY: help venv libraries demo docs check test test-all release-check nightly lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s soak jepsen noisy proto pins bench bench-sql profile diff compatibility dist packages release clean
+.PHONY: help venv libraries demo docs check test test-all release-check nightly lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s conformance machines soak jepsen noisy proto pins bench bench-sql profile diff compatibility dist packages release clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
@@ -32,6 +32,8 @@ help:
 	@echo "make django         run Django's own database tests on three members"
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
 	@echo "make k3s            set up, upgrade and recover real k3s nodes by the manual; K3S='-k witness' selects"
+	@echo "make conformance    run Kubernetes' conformance tests on three k3s servers; CONFORMANCE=--faults adds faults"
+	@echo "make machines       test the packages on emulated Debian machines; MACHINE_TESTS='-k aarch64' selects"
 	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests"
 	@echo "make compatibility  compare this checkout with earlier releases; COMPATIBILITY='--seed 7 --minutes 30' runs more"
@@ -195,6 +197,12 @@ kubernetes: $(DEV)
 # The first run builds k3s. A missing requirement is a failure.
 k3s: $(DEV)
 	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s*.py $(K3S)
+
+conformance: $(DEV)
+	$(BIN)/python -m tests.kubernetes.conformance $(CONFORMANCE)
+
+machines: $(DEV)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/machines/test_*.py $(MACHINE_TESTS)
 
 soak: $(DEV)
 	$(BIN)/python -m tests.kubernetes.soak $(SOAK)

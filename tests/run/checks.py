@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 K3S_FILES: Final = "tests/install/test_real_k3s*.py"  # `make k3s` runs them
+MACHINE_FILES: Final = "tests/machines/test_*.py"  # `make machines` runs them
 DIRECTORIES_BY_GROUP: Final = {
     "tests/replication": "raft journal vfs sqlite replica peers simulation",
     "tests/recovery": "accidents backup cluster operators transfer upgrade",
@@ -68,13 +69,16 @@ def nightly_checks(root: Path, seed: int) -> Checks:
     return {
         **_tests(root, variables, (f"--seed-offset={seed}",), NIGHTLY_PROCESSES),
         **_target("k3s", "K3S=", "K3S_STEPS="),
+        **_target("conformance", f"CONFORMANCE=--seed={seed}"),
+        "conformance-faults": Check(("make", "conformance", f"CONFORMANCE=--faults --seed={seed}")),
+        **_target("machines", "MACHINE_TESTS="),
         **_target("jepsen", f"MATRIX=--seed={seed} {WHOLE_MATRIX}"),
         **_target("diff", f"DIFF=--seed={seed}"),
         **_target("compatibility", f"COMPATIBILITY=--minutes=30 --seed={seed}"),
         **_target("sim", f"FIRST_SEED={seed}"),
         **_target("noisy", f"NOISY=--seed={seed}"),
         **_targets("lowest", "alchemy", "kubernetes", "django", "mutants", "surface", "coverage"),
-        **_targets("soak", "bench", "bench-sql"),
+        **_targets("bench", "bench-sql", "soak"),
     }
 
 
@@ -109,7 +113,7 @@ def _files_by_group(root: Path) -> dict[str, list[str]]:
         group = group_by_directory.get(file.split("/")[1], OTHER_GROUP)
         if file in readers and group not in MARKDOWN_GROUPS:
             group = MANUAL_GROUP
-        if not fnmatchcase(file, K3S_FILES):
+        if not any(fnmatchcase(file, pattern) for pattern in (K3S_FILES, MACHINE_FILES)):
             groups.setdefault(group, []).append(file)
     return groups
 

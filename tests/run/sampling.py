@@ -33,6 +33,7 @@ NIGHTLY_ONLY: Final = (
     "tests/sql/test_large_database.py",
     # Most of these boot several machines.
     "tests/install/",
+    "tests/machines/",
 )
 """Prefixes of the ids of the long tests that the release check leaves to ``make nightly``."""
 

@@ -70,7 +70,8 @@ def test_every_long_test_belongs_to_the_release_check_or_to_the_night(long_tests
 
 def test_both_commands_collect_each_test_file_once(release, nightly):
     files = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py"))
-    assert files_of(release) == files_of(nightly) == files
+    assert files_of(nightly) == files
+    assert files_of(release) == [file for file in files if not file.startswith("tests/machines/")]
 
 
 def test_a_renamed_test_cannot_leave_the_release_check_unnoticed(long_tests):
@@ -85,7 +86,7 @@ def test_a_release_requires_the_upgrades_from_earlier_releases(long_tests, relea
     assert "--allowed-skips=/dev/null" in words_of(release["k3s"])
 
 
-@pytest.mark.parametrize("name", ["tests/sql", "sim", "jepsen", "diff", "compatibility", "noisy"])
+@pytest.mark.parametrize("name", ["tests/sql", "sim", "jepsen", "diff", "compatibility", "noisy", "conformance-faults"])
 def test_the_seed_of_a_night_reaches_each_sweep(nightly, name):
     assert any(word.endswith(f"={SEED}") for word in words_of(nightly[name]))
 
