@@ -410,6 +410,9 @@ def test_a_snapshot_waits_for_the_first_start(machines: list[SystemdMachine]) ->
     machine.check_output("sh install.sh && rm /tmp/state.db")
     count = "SELECT 'live', count(*) FROM kv WHERE key GLOB '/registry/*'"
     assert re.search(rf"live\W+{live}\b", machine.check_output(f'dqlite-py sql etcd -c "{count}"'))
+    # The distribution has an unusable version of a dependency.
+    machine.check_output("mkdir /tmp/old && echo 'raise RuntimeError' >/tmp/old/cryptography.py")
+    machine.check_output("mount --bind /tmp/old /usr/lib/python3/dist-packages")
     assert "--restore" not in machine.check_output("sh install.sh --dry-run")
 
 

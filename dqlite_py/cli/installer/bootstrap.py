@@ -7,6 +7,7 @@ level must therefore need only the standard library.
 from __future__ import annotations
 
 import os
+import site
 import sys
 import sysconfig
 import tempfile
@@ -61,6 +62,9 @@ def _install(package: str, words: Sequence[str]) -> None:
         operations.install(request, Program(Path(installed).absolute()))
         return
     program = Program(SCRIPT_PREFIX)
+    if package and sys.prefix == sys.base_prefix:
+        # The distribution's packages can be too old, as Debian 12's cryptography is.
+        sys.path[:] = [directory for directory in sys.path if directory not in site.getsitepackages()]
     # An earlier installation has the packages that read a configuration file.
     sys.path.append(sysconfig.get_path("purelib", "venv", {"base": str(SCRIPT_PREFIX)}))
     with suppress(ImportError):  # the installed program checks again
