@@ -8,6 +8,7 @@ from pathlib import Path
 from dqlite_py.cli.installer.credentials import has_user, system_tool
 from dqlite_py.cli.installer.help_files import remove_help
 from dqlite_py.cli.installer.layout import PRODUCT, SCRIPT_PREFIX, Layout, Program, has_systemd, known_services
+from dqlite_py.cli.installer.start_record import RECORD_DIRECTORY
 from dqlite_py.cli.installer.steps import Step, remove, run
 
 
@@ -39,6 +40,7 @@ def is_systemd_running() -> bool:
 def removal_steps(layout: Layout, program: Program, *, with_data: bool) -> Iterator[Step]:
     """Yield the steps that remove a service, and with the last one also a program that install.sh installed."""
     yield from remove_units(layout)
+    yield remove(RECORD_DIRECTORY / layout.unit)
     if with_data:
         yield remove(layout.state)
         if has_user(layout.name):
@@ -47,5 +49,6 @@ def removal_steps(layout: Layout, program: Program, *, with_data: bool) -> Itera
     last = [layout.wrapper, layout.defaults_file, layout.uninstaller]
     if not any(other.uninstaller.exists() for other in known_services() if other.instance != layout.instance):
         yield remove_help(layout)
+        yield remove(RECORD_DIRECTORY)
         last += [SCRIPT_PREFIX] if program.prefix == SCRIPT_PREFIX else []
     yield remove(*last)

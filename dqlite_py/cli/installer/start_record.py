@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from dqlite_py.version import PRODUCT_VERSION
 
-_DIRECTORY: Final = Path("/run/dqlite-py.started")
+RECORD_DIRECTORY: Final = Path("/run/dqlite-py.started")
 _PROPERTIES: Final = "ActiveState,DropInPaths,EnvironmentFiles,FragmentPath,InvocationID,NeedDaemonReload"
 # These files identify the Python packages of a program, and the Debian packages of a bundled one.
 _MANIFESTS: Final = ("lib/*/*-packages/*.dist-info/RECORD", "lib/*/*-packages/*.pth", "debian/var/lib/dpkg/status.d/*")
@@ -105,7 +105,7 @@ def _loaded(files: Mapping[str, str]) -> dict[str, str]:
 
 def _read_record(unit: str) -> dict[str, Any]:
     try:
-        return dict(json.loads((_DIRECTORY / unit).read_bytes()))
+        return dict(json.loads((RECORD_DIRECTORY / unit).read_bytes()))
     except (OSError, ValueError):
         return {}
 
@@ -117,9 +117,9 @@ def main(unit: str, *inputs: str) -> None:
     # A pending reload may concern other units. If it concerns this one, it does not start with the files on the disk.
     if properties["NeedDaemonReload"] != ["no"] and _loaded(files) != _loaded(_read_record(unit).get("files", {})):
         return
-    _DIRECTORY.mkdir(0o700, exist_ok=True)  # some digests are those of secrets
+    RECORD_DIRECTORY.mkdir(0o700, exist_ok=True)  # some digests are those of secrets
     record = {"invocation": properties["InvocationID"][0], "files": files, "large": large}
-    (_DIRECTORY / unit).write_text(json.dumps(record))
+    (RECORD_DIRECTORY / unit).write_text(json.dumps(record))
 
 
 if __name__ == "__main__":
