@@ -128,6 +128,7 @@ nav:
       - metrics.md
       - limits.md
       - performance.md
+      - conformance.md
       - compatibility.md
       - changed-results.md
       - older-releases.md
