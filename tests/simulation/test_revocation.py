@@ -25,7 +25,9 @@ from tests.simulation.revocation import (
 )
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200))])
+@pytest.mark.parametrize(
+    "seed", [1, 2, 2027159, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200))]
+)
 def test_revoked_operations_end_and_the_audit_log_matches(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:

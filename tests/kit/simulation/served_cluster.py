@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -82,17 +83,20 @@ class ServedCluster(SimCluster):
 
     async def start(self) -> None:
         # Passwords are hashed in an executor, and the virtual loop cannot wait for real threads.
-        asyncio.get_running_loop().run_in_executor = _run_inline  # type: ignore[assignment]
+        asyncio.get_running_loop().run_in_executor = partial(_run_inline, count())  # type: ignore[assignment]
         await super().start()
 
 
-def _run_inline(_executor: None, work: Callable[[], Any]) -> asyncio.Future[Any]:
+def _run_inline(salts: Iterator[int], _executor: None, work: Callable[[], Any]) -> asyncio.Future[Any]:
     done = asyncio.get_running_loop().create_future()
-    with patch("bcrypt.gensalt", _constant_salt):
+    with patch("bcrypt.gensalt", partial(_next_salt, salts)):
         done.set_result(work())
     return done
 
 
-def _constant_salt(cost: int, prefix: bytes) -> bytes:
-    """Replace bcrypt's random salt, which would change the size of compressed log entries from run to run."""
-    return b"$%b$%02d$%b" % (prefix, cost, b"." * 22)
+def _next_salt(salts: Iterator[int], cost: int, prefix: bytes) -> bytes:
+    """Replace bcrypt's random salt, which would change the size of compressed log entries from run to run.
+
+    Salts must differ, because a member recognizes a recreated user by its new hash.
+    """
+    return b"$%b$%02d$%021d." % (prefix, cost, next(salts))
