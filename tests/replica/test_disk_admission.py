@@ -67,6 +67,13 @@ def fill_with_rows(connection: dqlite_py.Connection) -> int:
     raise AssertionError("the disk never filled")
 
 
+def fill_with_a_file(member: ServerProcess) -> Path:
+    filler = Path(f"/proc/{member.pid}/root{member.address.data_dir}/filler")
+    room = os.statvfs(filler.parent)
+    filler.write_bytes(bytes(room.f_bavail * room.f_frsize - (4 << 20)))
+    return filler
+
+
 def findings(capsys: pytest.CaptureFixture[str], member: ServerProcess) -> str:
     main(["status", "--endpoints", member.address.client])
     printed = capsys.readouterr()
@@ -88,13 +95,17 @@ def test_puts_continue_after_sql_fills_the_smallest_disk(cluster: Cluster, capsy
         assert "the disk of n2" in findings(capsys, first)
         assert scrape(small).value("dqlite_disk_size_bytes") == 150 << 20
 
-        filler = Path(f"/proc/{small.pid}/root{small.address.data_dir}/filler")
-        room = os.statvfs(filler.parent)
-        filler.write_bytes(bytes(room.f_bavail * room.f_frsize - (4 << 20)))
-        eventually(lambda: alarms(last) == [small.client.status().header.member_id], "the alarm")
+        fillers = [fill_with_a_file(small)]
+        eventually(lambda: "puts depend on the other members" in findings(capsys, first), "the finding")
+        last.client.put(b"key", b"value")
+        assert alarms(last) == []
+        assert "n2 lacks disk space" in post(first, INSERT)
+
+        fillers.append(fill_with_a_file(first))
+        full = {member.client.status().header.member_id for member in (first, small)}
+        eventually(lambda: set(alarms(last)) == full, "the alarms")
         with pytest.raises(RpcFailed, match="database space exceeded"):
             last.client.put(b"key", b"refused")
-        assert "n2 lacks disk space" in post(first, INSERT)
         assert "NOSPACE" in page(first, "/health")[1]
         shown = findings(capsys, first)
         assert "SQL writes and puts are refused" in shown
@@ -106,7 +117,8 @@ def test_puts_continue_after_sql_fills_the_smallest_disk(cluster: Cluster, capsy
         assert "error" not in post(last, "DELETE FROM t")
         connection.execute("VACUUM")
 
-        filler.unlink()
+        for filler in fillers:
+            filler.unlink()
         eventually(lambda: not alarms(last), "the end of the alarm")
         last.client.put(b"key", b"resumed")
         eventually(lambda: succeeds(connection, INSERT), "an insert")
