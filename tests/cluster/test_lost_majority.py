@@ -23,7 +23,7 @@ pytestmark = pytest.mark.process
 
 PREFIX = b"acknowledged/"
 BEGUN = "grpc_server_started_total"
-STEPS = 6  # the number of files that a reset replaces
+MAX_STEPS = 20  # more than the number of files that a reset replaces
 
 
 def interrupted_reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
@@ -100,11 +100,15 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
         survivor, outcomes, revision = lose_two(cluster)
         data, before = survivor.address.data_dir, survivor.address.directory / "before"
         data.rename(before)
-        for step in range(STEPS):
+        were_committed = []
+        for step in range(MAX_STEPS):
             shutil.copytree(before, data)
             code, printed = interrupted_reset(survivor, FILES_REPLACED=str(step))
+            if code == 0:
+                break
             assert code == -9, printed
-            if step == 0:  # nothing has happened yet
+            were_committed.append((data / "reset.json").exists())
+            if not were_committed[-1]:
                 survivor.start(wait=False)
                 survivor.wait_log(b"2 of 3 voters")
             else:
@@ -114,6 +118,7 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
                 assert len(survivor.client.members().members) == 1
             survivor.kill()
             shutil.rmtree(data)
+        assert (code, were_committed[0], were_committed[-1]) == (0, False, True)
 
 
 def test_force_new_cluster_serves_and_happens_once() -> None:
