@@ -17,6 +17,7 @@ from harness.systemd.machine import SystemdMachine
 from harness.toolchains import go_program
 from tests.install.k3s_page import HEALTH, find_leader, install_datastore
 from tests.install.roots import SYSTEMD_MACHINES, roots
+from tests.interop import INTEROP
 from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow
@@ -44,7 +45,7 @@ def kill_leader(machines: list[SystemdMachine]) -> SystemdMachine:
 
 def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine], may_build: bool) -> None:
     """Make k3s's own datastore calls while the leader is killed."""
-    program = go_program("k3s", ".", build=may_build, beside=HARNESS)
+    program = go_program("k3s", ".", build=may_build, beside=INTEROP)
     install_datastore(machines)
     lost = find_leader(machines)
     client_machine = next(one for one in machines if one is not lost)
