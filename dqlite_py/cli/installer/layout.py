@@ -134,6 +134,11 @@ class Layout:
         return self.settings / "inherited"
 
     @property
+    def failures_file(self) -> Path:
+        """The file in which the unit counts failed starts."""
+        return Path(f"/run/{self.name}.failures")
+
+    @property
     def token_file(self) -> Path:
         """The file with the token of the installation. After a rotation, the data directory has a newer one."""
         return self.settings / "token"

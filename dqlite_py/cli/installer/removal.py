@@ -40,7 +40,7 @@ def is_systemd_running() -> bool:
 def removal_steps(layout: Layout, program: Program, *, with_data: bool) -> Iterator[Step]:
     """Yield the steps that remove a service, and with the last one also a program that install.sh installed."""
     yield from remove_units(layout)
-    yield remove(RECORD_DIRECTORY / layout.unit)
+    yield remove(RECORD_DIRECTORY / layout.unit, layout.failures_file)
     if with_data:
         yield remove(layout.state)
         if has_user(layout.name):

@@ -125,7 +125,7 @@ def _backoff(layout: Layout) -> str:
 
     RestartSteps= needs systemd 254, and it counts all automatic restarts, however far apart they are.
     """
-    path = f"/run/{layout.name}.failures"
+    path = layout.failures_file
     script = "; \\\n    ".join(_BACKOFF_SCRIPT).replace("$", "$$")
     return f"""\
 # After three failures in a row, wait up to 60 s before each start.
