@@ -26,6 +26,7 @@ pytestmark = [
 
 JOIN = f"--server https://10.0.0.1:2379 {TOKEN}"
 CONFIGMAPS = "/api/v1/namespaces/default/configmaps"
+SERVICE_ACCOUNTS = "/api/v1/namespaces/default/serviceaccounts"
 
 
 def create(machine: SystemdMachine) -> dict[str, str]:
@@ -65,6 +66,8 @@ def test_k3s_survives_a_crashed_proxy_and_a_frozen_member(tmp_path: Path) -> Non
         server.check_output(without_download("/opt/dqlite-py/bin/dqlite-py service install --k3s"))
         wait_for_k3s(server)
         eventually(lambda: can_create(server), "the first write", 60.0)
+        # The controller manager exits if a write fails while it initializes. It creates this account afterwards.
+        eventually(lambda: call(server, "GET", SERVICE_ACCOUNTS)["items"], "the controllers run", 120.0, 1.0)
         invocation = invocation_id(server)
         with watch(server, CONFIGMAPS, create(server)["resourceVersion"]) as watched:
             starts = proxy_starts(server)
