@@ -21,6 +21,12 @@ pytestmark = pytest.mark.process
 STEPS = 300
 
 
+def drop_databases(cluster, seed):
+    with closing(SqlClient(cluster.endpoints[0])) as client:
+        for name in (f"p{seed}", f"p{seed}copy"):
+            client.call("DropDatabase", pb.DropDatabaseRequest(name=name))
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_random_program_matches_sqlite3(cluster, tmp_path, seed):
     Comparison(cluster, tmp_path, seed, kills=False).run(STEPS)
@@ -34,6 +40,7 @@ def test_a_random_program_with_temporary_objects_matches_sqlite3(cluster, tmp_pa
 @pytest.mark.parametrize("seed", range(10, 16))
 def test_a_random_program_with_python_functions_matches_sqlite3(cluster, tmp_path, seed):
     Comparison(cluster, tmp_path, seed, kills=True, temporary=seed % 3 == 0, functions=True).run(STEPS)
+    drop_databases(cluster, seed)  # in a nightly run, the next test reaches the same seeds
 
 
 @pytest.mark.long
@@ -42,8 +49,6 @@ def test_many_random_programs_match_sqlite3_while_leaders_are_killed(cluster, tm
     for seed in count(int(os.environ.get("PROGRAM_SEED", "100"))):
         print(f"seed {seed}")
         Comparison(cluster, tmp_path, seed, kills=True, temporary=seed % 2 == 1, functions=seed % 4 >= 2).run(STEPS)
-        with closing(SqlClient(cluster.endpoints[0])) as client:
-            for name in (f"p{seed}", f"p{seed}copy"):
-                client.call("DropDatabase", pb.DropDatabaseRequest(name=name))
+        drop_databases(cluster, seed)
         if time.monotonic() > end_s:
             break
