@@ -77,7 +77,7 @@ def table(rounds: Sequence[Result], metrics: Sequence[Metric], titles: Mapping[s
 
 
 def fault_table(rows: Sequence[Result]) -> list[str]:
-    """Return a line for each fault and role, with each datastore's pauses and exits."""
+    """Return a line for each fault and role, with each datastore's pauses and exits. Repeated rows are rounds."""
     headings = ("Pause on healthy servers", "Pause on the sick server", "k3s exits")
     lines = [
         "| Fault | Sick machine |" + "".join(f" {heading} | With etcd |" for heading in headings),
@@ -85,24 +85,30 @@ def fault_table(rows: Sequence[Result]) -> list[str]:
     ]
     for name, fault in FAULTS.items():
         for role in ROLES:
-            found = {row["datastore"]: fault_cells(row) for row in rows if (row["fault"], row["role"]) == (name, role)}
-            if found:
-                columns = [found.get(one, ["not measured" if one in fault.datastores else "-"] * 3) for one in TITLES]
+            if found := [row for row in rows if (row["fault"], row["role"]) == (name, role)]:
+                columns = [
+                    fault_cells([row for row in found if row["datastore"] == one])
+                    if one in fault.datastores
+                    else ["-"] * 3
+                    for one in TITLES
+                ]
                 cells = [cell for pair in zip(*columns, strict=True) for cell in pair]
                 lines.append(f"| {fault.title} | {role} | {' | '.join(cells)} |")
     return lines
 
 
-def fault_cells(row: Result) -> list[str]:
-    """Return the pause on healthy servers, the pause on sick ones, and the exits."""
-    if "failed" in row:
-        return ["failed"] * 3
+def fault_cells(rounds: Sequence[Result]) -> list[str]:
+    """Return the pause on healthy servers, the pause on sick ones, and the exits of all rounds together."""
+    if not rounds or any("failed" in row for row in rounds):
+        return ["failed" if rounds else "not measured"] * 3
     pauses, exits = [], []
-    for kind, names in (("healthy", row["pause_s"].keys() - row["sick"]), ("sick", set(row["sick"]))):
-        pauses.append(f"{max(row['pause_s'][name] for name in names):.1f}" if names else "-")
-        if exited := names.intersection(row["k3s_exited"]):
-            exits.append(f"{len(exited)} {kind}")
-    return [*pauses, ", ".join(exits) or "none"]
+    for kind, is_sick in (("healthy", False), ("sick", True)):
+        groups = [(row, {name for name in row["pause_s"] if (name in row["sick"]) == is_sick}) for row in rounds]
+        pauses.append(spread([max(row["pause_s"][name] for name in names) for row, names in groups if names], 1))
+        if exited := sum(len(names.intersection(row["k3s_exited"])) for row, names in groups):
+            exits.append(f"{exited} {kind}")
+    note = f" in {count_rounds(rounds)}" if len(rounds) > 1 else ""
+    return [*pauses, (", ".join(exits) or "none") + note]
 
 
 def count_rounds(rounds: Sequence[Result]) -> str:

@@ -73,8 +73,18 @@ def test_the_role_selects_the_sick_machines(role: str, sick: str) -> None:
 
 def test_exits_on_healthy_machines_are_reported_separately() -> None:
     row = QUIET | {"k3s_exited": ["n1", "n2", "n3"]}
-    assert report.fault_cells(row) == ["0.2", "0.3", "2 healthy, 1 sick"]
-    assert report.fault_cells(row | {"sick": ["n1", "n2", "n3"]}) == ["-", "0.3", "3 sick"]
+    assert report.fault_cells([row]) == ["0.2", "0.3", "2 healthy, 1 sick"]
+    assert report.fault_cells([row | {"sick": ["n1", "n2", "n3"]}]) == ["-", "0.3", "3 sick"]
+
+
+def test_a_repeated_row_is_a_further_round(tmp_path: Path, monkeypatch) -> None:
+    worst = {"sick": ["n2"], "pause_s": {"n1": 4.0, "n2": 9.0, "n3": 0.2}, "k3s_exited": ["n2"]}
+    monkeypatch.setattr(matrix, "measure_row", Mock(side_effect=[worst, QUIET, QUIET]))
+    for _ in range(3):
+        assert run(tmp_path, "k3s", "--only=faults", "--faults=frozen", "--roles=leader") == 0
+    assert run(tmp_path, "report", *map(str, tmp_path.glob("*.json"))) == 0
+    line = (tmp_path / "now-k3s-combined.md").read_text().splitlines()[-1]
+    assert line == "| Frozen member | leader | 0.2 (0.2 to 4.0) | - | 0.3 (0.3 to 9.0) | - | 1 sick in 3 rounds | - |"
 
 
 @pytest.mark.parametrize(
