@@ -97,8 +97,11 @@ class SnapshotScheduler:
         if inventory.is_forked(timeline.cluster_id) or contradicts_log(timeline, self._replica):
             raise await self._destination.write_fork_marker(timeline.cluster_id)
         if timeline.recoverable_index() < index:
-            await self._save_with_room(BASE_TRIGGER, inventory, stale=stale)
+            path = await self._save_with_room(BASE_TRIGGER, inventory, stale=stale, is_claimed=False)
             inventory, _ = await self._list()
+            for file, error in inventory.unreadable:
+                if file.path == path:  # a starting replacement can take its sidecar for a leftover
+                    raise error
             if not stale:  # pruning would wait for a quorum
                 await self._prune(inventory)
         return inventory
@@ -221,7 +224,7 @@ class SnapshotScheduler:
 
         def is_own(name: str) -> bool:
             file = snapshot_names.parse_name(location, name)
-            return file is not None and file.series in own
+            return file is not None and not own.isdisjoint((file.series, snapshot_names.without_timeline(file.series)))
 
         storage.create_destination(location)
         storage.probe_destination(location)
@@ -275,7 +278,7 @@ class SnapshotScheduler:
                 await self._save_stale(trigger, inventory)
                 raise SnapshotRefused(reason="this member cannot reach a quorum")
             if self._is_only_writer:
-                await self._save_with_room(trigger, inventory)
+                await self._save_with_room(trigger, inventory, is_claimed=False)
                 self._has_saved_first_base = True
                 if not (await self._list())[1].snapshots:
                     raise SnapshotRefused(reason="the destination does not list the snapshot that was just saved")
@@ -293,9 +296,11 @@ class SnapshotScheduler:
             raise SnapshotRefused(reason="the archived changes still have no base snapshot")
         return True
 
-    async def _save_with_room(self, trigger: str, inventory: BackupInventory, *, stale: bool = False) -> None:
+    async def _save_with_room(
+        self, trigger: str, inventory: BackupInventory, *, stale: bool = False, is_claimed: bool = True
+    ) -> str:
         async with self._reclaimer.room_for_snapshot():
-            await self._save(trigger, inventory, stale=stale)
+            return await self._save(trigger, inventory, stale=stale, is_claimed=is_claimed)
 
     async def _save_stale(self, trigger: str, inventory: BackupInventory) -> None:
         """Save a scheduled snapshot of this member's local state, marked as stale, because there is
@@ -307,13 +312,16 @@ class SnapshotScheduler:
         snapshots = inventory.timeline(self._replica.cluster_id).snapshots
         is_new = all(s.origin.index < self._replica.applied_index for s in snapshots)
         if trigger == SCHEDULE_TRIGGER and self._failures_in_a_row and is_new:
-            await self._save(trigger, inventory, stale=True)
+            await self._save(trigger, inventory, stale=True, is_claimed=False)
 
-    async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool) -> None:
+    async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool, is_claimed: bool) -> str:
+        """Save a snapshot under an unused name, and return its path."""
         destination, began_s = self._destination, self._clock.now_s()
         recipients = await destination.current_recipients()
         name = snapshot_names.SCHEDULED_PREFIX if trigger == SCHEDULE_TRIGGER else snapshot_names.BASE_PREFIX
         series, unix_s = (snapshot_names.member_file_name_prefix(name, destination.member_name), int(self._now_s()))
+        if trigger == BASE_TRIGGER and not is_claimed:  # a predecessor or a replacement may be saving in this second
+            series = snapshot_names.with_timeline(series, self._replica.cluster_id)
         files = [snapshot.file for snapshot in inventory.snapshots()]
         files += [unreadable.file for unreadable in inventory.unreadable]
         taken = {file.unix_s for file in files if file.series == series}
@@ -326,6 +334,7 @@ class SnapshotScheduler:
         fields = {"path": path, "revision": manifest.revision, "index": manifest.origin.index}
         log.info("stale snapshot saved" if stale else "snapshot saved", extra=fields)
         audit.log_event("snapshot.save")
+        return path
 
     async def _prune(self, inventory: BackupInventory) -> None:
         """Delete the expired backups.

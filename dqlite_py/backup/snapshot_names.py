@@ -14,6 +14,7 @@ from dqlite_py.backup.snapshot_file import SNAPSHOT_SUFFIX
 SCHEDULED_PREFIX: Final = "scheduled"
 BASE_PREFIX: Final = "base"  # for a snapshot that was saved because archived changes had no base
 _NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?")
+_TIMELINE_SUFFIX: Final = re.compile(r"-[0-9a-f]{16}$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,16 @@ def member_file_name_prefix(name: str, node: str) -> str:
     under ``name``.
     """
     return f"{quote(name, safe='')}-{quote(node, safe='')}"
+
+
+def with_timeline(series: str, cluster_id: int) -> str:
+    """Return a variant of ``NAME-NODE`` that a member of the same name in another cluster does not use."""
+    return f"{series}-{cluster_id:016x}"
+
+
+def without_timeline(series: str) -> str:
+    """Return the ``NAME-NODE`` from which ``with_timeline`` has formed a series. Any other is returned unchanged."""
+    return _TIMELINE_SUFFIX.sub("", series)
 
 
 def format_file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:

@@ -87,7 +87,7 @@ class FakeBackupMember:
         if self._failures:
             raise self._failures.pop(0)
         self.saved.append(Path(path).name)
-        origin = SnapshotOrigin("", CLUSTER, self.applied_index, 1, self.now_s(), stale=stale, trigger=trigger)
+        origin = SnapshotOrigin("", self.cluster_id, self.applied_index, 1, self.now_s(), stale=stale, trigger=trigger)
         origin = replace(origin, parent_cluster_id=self.branch_origin[0], branch_index=self.branch_origin[1])
         return write_empty_snapshot(path, replace(origin, auto_restore_index=self.auto_restore_index))
 

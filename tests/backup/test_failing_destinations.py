@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from functools import partial
 from itertools import count
 
 import pytest
@@ -152,3 +153,40 @@ def test_a_starting_server_withdraws_if_its_predecessor_has_saved_more(member):
 def test_a_stop_reports_a_rival_that_only_the_mirror_has(member):
     with pytest.raises(Overtaken, match=str(member.mirror)):
         member.serve_and_stop(on_serving=lambda: save_parent(member.mirror, BRANCH_INDEX + 1))
+
+
+def test_a_replacement_of_the_same_name_never_uses_a_file_name_of_its_predecessor(tmp_path):
+    """Neither has a claim, and neither lists the upload that the other begins in the same second."""
+    names = []
+    for cluster_id in CLUSTER, CLUSTER + 1:
+        (directory := tmp_path / str(cluster_id)).mkdir()
+        member = RestoredMember(directory)
+        member.cluster_id = cluster_id
+        member.serve_and_stop(on_serving=partial(setattr, member, "applied_index", 11))
+        names += [path.name for path in member.first.glob("base-n1-*.zip")]
+    assert len(names) == len(set(names)) == 4
+
+
+def test_a_start_removes_the_unfinished_snapshots_of_its_predecessors(member):
+    own = [f"base-n1-{PARENT:016x}-17.zip.part", "base-n1-17.zip.part"]
+    others = [f"base-n2-{PARENT:016x}-17.zip.part", "base-n1-2-17.zip.part"]
+    for name in own + others:
+        (member.first / name).touch()
+    member.serve_and_stop()
+    assert {path.name for path in member.first.glob("*.part")} == set(others)
+
+
+def test_a_stop_repeats_a_last_snapshot_that_it_cannot_read(member):
+    save, damaged = member.save, []
+
+    async def save_and_damage_once(path, *arguments, **options):
+        manifest = await save(path, *arguments, **options)
+        if member.applied_index == 11 and os.path.dirname(path) == str(member.first) and not damaged:
+            os.truncate(path, 100)
+            damaged.append(path)
+        return manifest
+
+    member.save = save_and_damage_once
+    member.serve_and_stop(on_serving=partial(setattr, member, "applied_index", 11))
+    assert damaged
+    assert saved_index(member.first) == 11
