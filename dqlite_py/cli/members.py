@@ -146,8 +146,8 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
     _print(
         response.members,
         output,
-        f"Removed {_name(entry)}. Its server stops, and needs an empty data directory to join again. "
-        f"{describe_fault_tolerance(response.members)}",
+        f"Removed {_name(entry)}. Its server stops. To join again, it needs `dqlite-py service rejoin` or an empty "
+        f"data directory. {describe_fault_tolerance(response.members)}",
     )
 
 
