@@ -63,7 +63,10 @@ def _install(package: str, words: Sequence[str]) -> None:
         return
     program = Program(SCRIPT_PREFIX)
     if package and sys.prefix == sys.base_prefix:
-        # The distribution's packages can be too old, as Debian 12's cryptography is.
+        # The distribution's packages can be too old, as Debian 12's cryptography is. Only its PyYAML is used,
+        # so that a first installation can check the configuration files before it changes anything.
+        with suppress(ImportError):
+            import yaml  # noqa: F401
         sys.path[:] = [directory for directory in sys.path if directory not in site.getsitepackages()]
     # An earlier installation has the packages that read a configuration file.
     sys.path.append(sysconfig.get_path("purelib", "venv", {"base": str(SCRIPT_PREFIX)}))
