@@ -34,7 +34,18 @@ from dqlite_py.cli.installer.membership import accepts_connections
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.shared_settings import K3sState
-from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say, warn, write, write_file
+from dqlite_py.cli.installer.steps import (
+    Step,
+    carry_out,
+    execute,
+    make_durable,
+    remove,
+    run,
+    say,
+    warn,
+    write,
+    write_file,
+)
 from dqlite_py.cli.installer.units import start_record_directive, unit_argument, unit_word
 from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual_ip, virtual_ip_steps
 from dqlite_py.config.inheritance import K3S_VERSION_FILE
@@ -91,6 +102,8 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
     yield unit_steps.start(f"{ADDRESS_UNIT}.path")
     check = partial(_require_bootstrapped, settings, choices.secret)
     yield Step("check that k3s uses the datastore", check, is_change=False)
+    sync = partial(make_durable, k3s.server_directory.parent, k3s.server_directory)  # each may be a mount point
+    yield Step("write k3s's data directory to the disk", sync, is_change=False)
     if _founds_cluster(facts, state) and settings.configured.value("snapshot-schedule"):
         yield first_snapshot(layout, facts.program)
     yield remove(k3s_script.untried_flags_file(layout), layout.join_marker)

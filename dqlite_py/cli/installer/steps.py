@@ -58,12 +58,10 @@ def carry_out(plan: Iterable[Step], *, is_dry_run: bool) -> None:
         make_durable()
 
 
-def make_durable() -> None:
+def make_durable(*further_paths: Path) -> None:
     """Write all changes so far to the disk. A failure is only a warning, because it may concern unrelated files."""
-    try:
-        sync_installation()
-    except OSError as error:
-        warn(f"cannot synchronize the file system of {error.filename}: {error.strerror}. Check its disk")
+    for path, error in sync_installation(*further_paths).items():
+        warn(f"cannot synchronize the file system of {path}: {error.strerror}. Check its disk")
 
 
 def _need(step: Step) -> bool | str:
