@@ -11,7 +11,9 @@ from random import Random
 from typing import NamedTuple
 
 from harness.faults import file_systems
+from harness.faults.injection import NotInjected
 from harness.faults.syncs import SyncDelay, slow_sync_program
+from harness.processes import WaitTimeout
 from harness.systemd.k3s import wait_for_k3s
 from harness.systemd.machine import UNITS, SystemdMachine
 from tests.kubernetes.conformance.datastore import Members
@@ -19,6 +21,10 @@ from tests.kubernetes.conformance.datastore import Members
 KILL, STALLED_DISK, FULL_DISK = KINDS = ("kill", "stalled disk", "full disk")
 LEADER, FOLLOWER = ROLES = ("leader", "follower")
 SYNC_CONTROL = "var/lib/sync-delay"
+
+
+class FaultFailed(Exception):
+    """A fault had no effect, or the cluster has not recovered from it. The text names the fault."""
 
 
 class Planned(NamedTuple):
@@ -70,19 +76,27 @@ class Injector:
         return syncs
 
     def inject(self, planned: Planned) -> Fault:
-        """Inject a fault, end it, and wait until the cluster recovers by itself. Raises NotInjected or WaitTimeout."""
-        datastore, machine = self._members.datastore, self._members.leader()
+        """Inject a fault, end it, and wait until the cluster recovers by itself. Raises FaultFailed or WaitTimeout."""
+        machine = self._members.leader()
         if planned.role == FOLLOWER:
             machine = [one for one in self._members.machines if one is not machine][planned.follower]
         start_s = time.time()
+        try:
+            self._apply(planned, machine)
+            self._wait_for_recovery()
+        except (NotInjected, WaitTimeout) as error:
+            start = time.strftime("%H:%M:%S UTC", time.gmtime(start_s))
+            raise FaultFailed(f"{planned.kind} of the {planned.role} {machine.name} at {start}: {error}") from error
+        return Fault(planned.kind, planned.role, machine.name, start_s, time.time())
+
+    def _apply(self, planned: Planned, machine: SystemdMachine) -> None:
+        datastore = self._members.datastore
         if planned.kind == KILL:
             machine.check_output(f"systemctl kill --signal=KILL --kill-who=main {datastore.unit}")
         else:
             disk = machine.path / datastore.directory
             with self._syncs[machine].stalled() if planned.kind == STALLED_DISK else file_systems.full(disk):
                 time.sleep(planned.duration_s)
-        self._wait_for_recovery()
-        return Fault(planned.kind, planned.role, machine.name, start_s, time.time())
 
     def _wait_for_recovery(self) -> None:
         self._members.common_revision()

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import islice, product
+from unittest.mock import Mock
 
 import pytest
 
-from tests.kubernetes.conformance.faults import KINDS, LEADER, ROLES, Fault, schedule
+from harness.processes import WaitTimeout
+from tests.kubernetes.conformance.faults import (
+    KILL,
+    KINDS,
+    LEADER,
+    ROLES,
+    Fault,
+    FaultFailed,
+    Injector,
+    Planned,
+    schedule,
+)
 from tests.kubernetes.conformance.results import DISRUPTED, FAILED, NOT_RUN, PASSED, Result, parse_report
 from tests.kubernetes.conformance.verdict import Health, Run, problems, summary, with_repetitions
 
@@ -113,3 +125,17 @@ def test_the_seed_determines_rounds_of_all_faults():
     assert first == again != other
     for one_round in (first[:6], first[6:]):
         assert {(fault.kind, fault.role) for fault in one_round} == set(product(KINDS, ROLES))
+
+
+@pytest.mark.parametrize("start_s", [1.0, 21.0])
+def test_a_fault_before_or_after_all_tests_does_not_count(start_s):
+    kill = Fault(KILL, LEADER, "n1", start_s, start_s + 5)
+    (problem,) = problems(replace(WITH_FAULTS, faults=[kill, *FAULTS[1:]]))
+    assert KILL in problem
+
+
+def test_a_failed_recovery_names_the_fault_and_the_member():
+    members = Mock(machines=[], common_revision=Mock(side_effect=WaitTimeout("n3 responds")))
+    members.leader().name = "n2"
+    with pytest.raises(FaultFailed, match=r"kill.*leader.*n2.*n3 responds"):
+        Injector(members).inject(Planned(KILL, LEADER, 0, 0.0, 0.0))

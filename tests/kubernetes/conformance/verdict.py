@@ -47,8 +47,12 @@ def with_repetitions(results: Sequence[Result], repeated: Sequence[Result], faul
 
 def is_explained(result: Result, faults: Sequence[Fault]) -> bool:
     """Return whether a test ran during a fault, and failed because the datastore was unavailable."""
-    overlaps = any(fault.start_s <= result.end_s and result.start_s <= fault.end_s for fault in faults)
+    overlaps = any(_ran_during(result, fault) for fault in faults)
     return result.state == FAILED and overlaps and UNAVAILABLE.search(result.reason) is not None
+
+
+def _ran_during(result: Result, fault: Fault) -> bool:
+    return fault.start_s <= result.end_s and result.start_s <= fault.end_s
 
 
 def problems(run: Run) -> Iterator[str]:
@@ -61,7 +65,8 @@ def problems(run: Run) -> Iterator[str]:
             yield f"{count} of {len(run.results)} tests {state}"
     injected = Counter(fault.kind for fault in run.faults)
     if run.has_faults:
-        yield from (f"the tests ended before any {kind}" for kind in KINDS if not injected[kind])
+        tested = {fault.kind for fault in run.faults if any(_ran_during(one, fault) for one in run.results)}
+        yield from (f"no test ran during a {kind}" for kind in KINDS if kind not in tested)
     if run.health is None:
         yield "the datastore was not checked"
         return
