@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dqlite_py.cli.installer.layout import INSTALLING_VARIABLE, Layout, Program
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, delete, execute
+from dqlite_py.cli.installer.steps import Step, delete, execute, make_durable
 from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 
@@ -68,6 +68,7 @@ def _copy(source: str, copy: Path, layout: Layout, program: Program) -> None:
         shutil.copy(source, copy)
     for path in (copy, *copy.rglob("*")):
         shutil.chown(path, layout.name)
+    make_durable(copy)  # after a power cut, the server would skip incomplete files and restore an older state
 
 
 def foreign_format(path: str) -> str:
