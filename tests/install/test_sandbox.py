@@ -184,7 +184,7 @@ def test_a_settings_file_configures_the_service(machine: SystemdMachine, place: 
     file.parent.mkdir(exist_ok=True)
     file.write_text(SETTINGS)
     words = f"--config-file '{place}/{file.name}' --address 127.0.0.1"
-    refused = machine.install(f"{words} --server https://10.0.0.2:2379 --token x")
+    refused = machine.install(f"{words} --server https://10.0.0.2:2379 --token {'x' * 32}")
     assert (refused.returncode, "--server" in refused.stderr) == (1, True), refused
     machine.install_successfully(words)
     wait_for_backup(machine, f"/mnt/{ODD}")
@@ -210,7 +210,8 @@ def test_the_environment_file_has_credentials_and_settings(machine: SystemdMachi
     variables = "AWS_ENDPOINT_URL=http://127.0.0.1:9 AWS_ACCESS_KEY_ID=id"
     variables += f" AWS_SECRET_ACCESS_KEY={shlex.quote(secret)}"
     machine.check_output(f"{variables} {INSTALL} {LONE} {BACKUPS} --snapshot-mirror s3://backups/edge")
-    assert "http://127.0.0.1:9/" in machine.install_successfully("")  # an upgrade probes the bucket with them
+    changed = machine.check_output("dqlite-py service set --snapshot-retention 7 2>&1")
+    assert "http://127.0.0.1:9/" in changed  # a later change probes the bucket with them
     seen = machine.check_output("cat /proc/$(systemctl show -p MainPID --value dqlite-py)/environ")
     assert f"AWS_SECRET_ACCESS_KEY={secret}" in seen.split("\0")
     assert machine.check_output("stat -c '%a %U' /etc/dqlite-py/environment") == "600 root\n"
