@@ -14,7 +14,7 @@ import pytest
 
 from harness.machines import Machine, Machines
 from harness.processes import eventually
-from harness.systemd.cgroups import make_cgroups, namespace_launcher, remove_cgroup
+from harness.systemd.cgroups import is_empty, make_cgroups, namespace_launcher, remove_cgroup
 from harness.toolchains import conda_programs
 from tests.docs.control_plane import CONFIG, STORE, VERSION, ControlPlane, programs
 from tests.docs.pages import PageRunner, member_command
@@ -50,9 +50,8 @@ def running_node(machine: Machine) -> Iterator[None]:
         yield
     finally:
         machine.die()
+        eventually(lambda: is_empty(groups[0]), "the node has ended", TIMEOUT_S)
         for group in groups:
-            members = list(group.rglob("cgroup.procs"))
-            eventually(lambda members=members: not any(map(Path.read_text, members)), "the node has ended", TIMEOUT_S)
             remove_cgroup(group)
 
 
