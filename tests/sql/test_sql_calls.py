@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import sha256
+from queue import SimpleQueue
 from threading import Event
 from typing import Any
 
@@ -300,3 +301,85 @@ def test_read_refers_large_or_slow_queries_to_the_streaming_call(client: SqlClie
         assert response.unfinished
         assert not rows
     assert len(plain(query(client, much)[1][0])) == 3_000_000
+
+
+def test_a_local_list_has_the_applied_databases(client: SqlClient) -> None:
+    assert NAME in [one.name for one in client.call("ListDatabases", pb.ListDatabasesRequest(local=True)).databases]
+
+
+def test_only_transactions_compute_a_case_sensitive_like_and_they_do_not_call_the_client(client: SqlClient) -> None:
+    like = pb.Function(name="like", argument_count=2, deterministic=True, is_case_sensitive_like=True)
+    callbacks, select = pb.Callbacks(functions=[like]), statement("SELECT 'a' LIKE 'A', 'a' LIKE 'a'")
+    assert execute(client, select, callbacks=callbacks)[0].error.name == "SQLITE_BUSY_SNAPSHOT"
+    for way in query, read:
+        response, rows = way(client, select, callbacks=callbacks)
+        assert (response.needs_no_callbacks, rows) == (False, [])
+    assert [plain(row) for row in snapshot(client, select, callbacks=callbacks)[1]] == [(0, 1)]
+    request = pb.TransactRequest(execute_with_callbacks={"statement": select, "callbacks": callbacks})
+    _, response = client.transact(iter([pb.TransactRequest(begin={"database": NAME}), request]))
+    assert [plain(row) for row in response.result.rows] == [(0, 1)]
+
+
+@pytest.mark.parametrize(("parameter", "values"), [({"position": 1}, (7, "")), ({"name": "b"}, {"a": 7, "b": ""})])
+def test_the_parts_of_a_parameter_are_joined(client: SqlClient, parameter: dict[str, Any], values: Any) -> None:
+    requests = [
+        pb.TransactRequest(begin={"database": NAME}),
+        pb.TransactRequest(value_part={**parameter, "data": b"x", "more": [{**parameter, "data": b"y"}]}),
+        pb.TransactRequest(value_part={**parameter, "data": b"z"}),
+        pb.TransactRequest(execute=statement("SELECT :a, :b", values)),
+    ]
+    *_, response = client.transact(iter(requests))
+    assert [plain(row) for row in response.result.rows] == [(7, "xyz")]
+
+
+def test_a_snapshot_advances_until_a_table_that_it_has_read_changes(client: SqlClient) -> None:
+    client.execute(NAME, "CREATE TABLE early(a)", "CREATE TABLE late(a)")
+    requests = SimpleQueue()
+    responses = client.bidi_stream("Snapshot", iter(requests.get, None))
+
+    def count(table: str, **fields: Any) -> tuple[Any, Any]:
+        requests.put(pb.QueryRequest(database=NAME, statement=statement(f"SELECT count(*) FROM {table}"), **fields))
+        return next(responses), next(responses)
+
+    try:
+        first, done = count("early")
+        reads = [pb.Read(version=first.version, tables=["early"])]
+        client.execute(NAME, "INSERT INTO late VALUES(1)")
+        advanced, _ = count("late", reads=reads)
+        assert (plain(advanced.rows[0]), advanced.has_newer_version) == (1, False)
+        client.execute(NAME, "INSERT INTO early VALUES(1)")
+        kept, _ = count("early", reads=reads)
+        assert (plain(kept.rows[0]), kept.has_newer_version) == (0, True)
+        for snapshot_id, is_known in (done.snapshot_id, True), (b"unknown", False):
+            interrupt = pb.InterruptRequest(database=NAME, snapshot_id=snapshot_id)
+            assert client.call("Interrupt", interrupt).has_snapshot == is_known
+    finally:
+        requests.put(None)
+
+
+def test_a_resumed_snapshot_reads_only_unchanged_tables(client: SqlClient) -> None:
+    client.execute(NAME, "CREATE TABLE quiet(a)", "CREATE TABLE busy(a)")
+    lost, _ = snapshot(client, statement("SELECT * FROM quiet"))
+    client.execute(NAME, "INSERT INTO busy VALUES(1)")
+    resumed, _ = snapshot(client, statement("SELECT * FROM quiet"), resumed_version=lost.version)
+    assert (resumed.version, resumed.schema_header) == (lost.version, lost.schema_header)
+    with pytest.raises(RpcFailed, match="ABORTED"):
+        snapshot(client, statement("SELECT * FROM busy"), resumed_version=lost.version)
+
+
+@pytest.mark.parametrize("call", ["Execute", "begin", "later"])
+@pytest.mark.parametrize("has_read_default", [False, True])
+def test_restored_foreign_keys_do_not_cascade_a_drop(client: SqlClient, call: str, has_read_default: bool) -> None:
+    name = f"keys-{call.lower()}-{has_read_default:d}"
+    client.call("CreateDatabase", pb.CreateDatabaseRequest(name=name, foreign_keys=True))
+    tables = "CREATE TABLE parent(id INTEGER PRIMARY KEY)", "CREATE TABLE child(a REFERENCES parent ON DELETE CASCADE)"
+    client.execute(name, *tables, "INSERT INTO parent VALUES(1)", "INSERT INTO child VALUES(1)")
+    connection, drop = pb.Connection(foreign_keys=True, has_read_default_keys=has_read_default), "DROP TABLE parent"
+    if call == "Execute":
+        client.execute(name, drop, connection=connection)
+    else:
+        begin = pb.TransactRequest(begin={"database": name, "connection": connection if call == "begin" else None})
+        request = pb.TransactRequest(execute=statement(drop), connection=connection if call == "later" else None)
+        list(client.transact(iter([begin, request, pb.TransactRequest(commit={})])))
+    assert client.query(name, "SELECT name FROM sqlite_schema WHERE name = 'parent'") == []
+    assert client.query(name, "SELECT count(*) FROM child") == [int(has_read_default)]

@@ -7,6 +7,7 @@ import random
 import tracemalloc
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import AsyncMock, MagicMock
 
@@ -14,10 +15,11 @@ import pytest
 
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import READ, READWRITE, WRITE, AuthState, Caller, RangePermission, User
-from dqlite_py.http.grpc.service import CallContext, Code, GrpcError
+from dqlite_py.http.grpc.service import CallContext
 from dqlite_py.kv import usage as scanning
 from dqlite_py.kv.usage import UsageScanner
 from dqlite_py.pb.usage_pb2 import PathUsage, ScanUsageRequest, ScanUsageResponse, UsageCursor
+from dqlite_py.status import pages
 from dqlite_py.status import usage as reporting
 from dqlite_py.status.data_browser import MAX_PENDING_REPORTS, DataBrowser
 from dqlite_py.status.usage import UsageReport
@@ -209,9 +211,9 @@ def test_the_status_page_refuses_reports_beyond_its_queue() -> None:
 
     async def request_reports() -> None:
         browser = DataBrowser(MagicMock(dispatcher=MagicMock(run=respond)))
-        requests = [browser.report_usage(CallContext(), {}) for _ in range(MAX_PENDING_REPORTS + 3)]
-        results = await asyncio.gather(*requests, return_exceptions=True)
-        assert [result.code for result in results if isinstance(result, GrpcError)] == [Code.RESOURCE_EXHAUSTED] * 3
+        report = partial(browser.report_usage, CallContext(), {})
+        responses = await asyncio.gather(*(pages._json_or_error(report) for _ in range(MAX_PENDING_REPORTS + 3)))
+        assert [response.status for response in responses] == [200] * MAX_PENDING_REPORTS + [429] * 3
         assert await browser.report_usage(CallContext(), {})
 
     asyncio.run(request_reports())

@@ -54,6 +54,7 @@ TESTS: Final = (
     "tests/cluster/test_witness.py::test_every_member_list_marks_the_witness",
     "tests/api/sql_http/test_sql_over_http.py",
     "tests/status/test_status_page.py",
+    "tests/status/test_usage.py::test_the_status_page_refuses_reports_beyond_its_queue",
 )
 
 
