@@ -187,6 +187,6 @@ def test_a_restore_that_cannot_succeed_unpacks_nothing(is_encrypted: bool, tmp_p
         server.launcher = ()
         bring_up(server)
         stop_and_lose_data(server)
-        newest = max(backups.glob("*.zip.age" if is_encrypted else "*.zip"))
+        newest = max(backups.glob("*.zip.age" if is_encrypted else "*.zip"), key=os.path.getmtime)
         damage(newest, -100_000)
         assert_fails_cheaply(server, newest)
