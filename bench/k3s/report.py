@@ -97,17 +97,20 @@ def fault_table(rows: Sequence[Result]) -> list[str]:
     return lines
 
 
-def fault_cells(rounds: Sequence[Result]) -> list[str]:
+def fault_cells(attempts: Sequence[Result]) -> list[str]:
     """Return the pause on healthy servers, the pause on sick ones, and the exits of all rounds together."""
-    if not rounds or any("failed" in row for row in rounds):
-        return ["failed" if rounds else "not measured"] * 3
+    rounds = [row for row in attempts if "failed" not in row]
+    if not rounds:
+        return ["failed" if attempts else "not measured"] * 3
     pauses, exits = [], []
     for kind, is_sick in (("healthy", False), ("sick", True)):
         groups = [(row, {name for name in row["pause_s"] if (name in row["sick"]) == is_sick}) for row in rounds]
         pauses.append(spread([max(row["pause_s"][name] for name in names) for row, names in groups if names], 1))
         if exited := sum(len(names.intersection(row["k3s_exited"])) for row, names in groups):
             exits.append(f"{exited} {kind}")
-    note = f" in {count_rounds(rounds)}" if len(rounds) > 1 else ""
+    note = f" in {count_rounds(rounds)}" if len(attempts) > 1 else ""
+    if failed := len(attempts) - len(rounds):
+        note += f"; {failed} more failed"
     return [*pauses, (", ".join(exits) or "none") + note]
 
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.failures import CannotMeasure
-from bench.k3s.matrix import row_name
 from bench.report import Result
 
 
@@ -22,7 +21,7 @@ def claim_suffix(directory: Path, stem: str) -> str:
 
 
 def combine(runs: Sequence[Result]) -> Result:
-    """Gather the rounds of several runs. A later run's fault row replaces a failed one. Raises CannotMeasure."""
+    """Gather the rounds of several runs, including the failed ones. Raises CannotMeasure."""
     if not all("k3s" in run for run in runs):
         raise CannotMeasure("only the results of `python -m bench k3s` can be combined")
     plans = [run["plan"] for run in runs if run["k3s"]] or [runs[0]["plan"]]
@@ -34,11 +33,4 @@ def combine(runs: Sequence[Result]) -> Result:
         combined[key] = separator.join(dict.fromkeys(run[key] for run in runs))
     for key in ("k3s", "release", "faults", "failed"):
         combined[key] = [item for run in runs for item in run.get(key, ())]
-    latest = {row_name(row): row for row in combined["faults"]}
-    kept = []
-    for row in combined["faults"]:
-        if "failed" in row and latest[row_name(row)] is not row:
-            combined["failed"].remove(row["failed"])
-        else:
-            kept.append(row)
-    return combined | {"faults": kept, "plan": plans[0], "file_suffix": "-combined"}
+    return combined | {"plan": plans[0], "file_suffix": "-combined"}

@@ -47,16 +47,17 @@ def test_each_row_is_saved_before_the_next_and_rows_share_a_boot(tmp_path: Path,
     assert booted.call_count == 6
 
 
-def test_a_failed_row_ends_its_boot_and_a_later_run_replaces_it(tmp_path: Path, monkeypatch, booted: Mock) -> None:
+def test_a_failed_row_ends_its_boot_and_stays_in_a_combined_report(tmp_path: Path, monkeypatch, booted: Mock) -> None:
     monkeypatch.setattr(matrix, "measure_row", Mock(side_effect=[NotInjected("no process"), QUIET, QUIET]))
     assert run(tmp_path, "k3s", "--only=faults", "--faults=frozen") == 1
     assert booted.call_count == 2
     assert "| leader | failed |" in (tmp_path / "now-k3s.md").read_text()
     assert run(tmp_path, "k3s", "--only=faults", "--faults=frozen", "--roles=leader") == 0
     assert run(tmp_path, "report", f"{tmp_path}/now-k3s.json", f"{tmp_path}/now-k3s-2.json") == 0
-    assert (tmp_path / "now-k3s-combined.md").read_text().splitlines()[-2:] == [
-        f"| Frozen member | {role} | 0.2 | - | 0.3 | - | none | - |" for role in ("leader", "follower")
-    ]
+    text = (tmp_path / "now-k3s-combined.md").read_text()
+    assert "| Frozen member | leader | 0.2 | - | 0.3 | - | none in 1 round; 1 more failed | - |" in text
+    assert "| Frozen member | follower | 0.2 | - | 0.3 | - | none | - |" in text
+    assert "no process" in text
 
 
 def test_a_selection_without_rows_is_refused(tmp_path: Path) -> None:
