@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 from dqlite_py.backup import retention, snapshot_names, storage
@@ -23,6 +24,7 @@ from dqlite_py.backup.destination import (
 )
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
 from dqlite_py.backup.retention import BASE_TRIGGER, SCHEDULE_TRIGGER, RetentionPolicy
+from dqlite_py.backup.s3 import is_s3_url
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.space import SpaceReclaimer
@@ -37,6 +39,7 @@ MIN_BACKOFF_S: Final = 2.0
 MAX_BACKOFF_S: Final = 300.0
 CLOCK_POLL_INTERVAL_S: Final = 30.0  # the clock may be stepped while the scheduler waits
 _READ_ONLY_DENIALS: Final = 3  # in a row; new credentials or a share may be denied briefly
+_ABANDONED_AFTER_S: Final = 3600.0  # far longer than a supervisor waits for a stop
 _SKEW_S: Final = 2.0  # between the times at which members see the schedule as due
 
 log = logging.getLogger(__name__)
@@ -100,7 +103,7 @@ class SnapshotScheduler:
             path = await self._save_with_room(BASE_TRIGGER, inventory, stale=stale, is_claimed=False)
             inventory, _ = await self._list()
             for file, error in inventory.unreadable:
-                if file.path == path:  # a starting replacement can take its sidecar for a leftover
+                if file.path == path:
                     raise error
             if not stale:  # pruning would wait for a quorum
                 await self._prune(inventory)
@@ -187,7 +190,7 @@ class SnapshotScheduler:
         if not self._is_checked:
             await self._find_missed_time()
             try:
-                await run_in_backup_thread(self._check)
+                await run_in_backup_thread(partial(self._check, self._now_s()))
             except SnapshotRefused as error:  # a bucket that refuses deletes still takes snapshots
                 check_failure = error
             self.has_responded.set()
@@ -211,7 +214,7 @@ class SnapshotScheduler:
             missed_s = next_due_time_s(self._config.schedule, newest.origin.unix_time_s + _SKEW_S)
             self._due_s = missed_s if missed_s <= self._now_s() else None
 
-    def _check(self, _tick: Callable[[], None]) -> None:
+    def _check(self, now_s: float, _tick: Callable[[], None]) -> None:
         """Test that the destination works, and remove the unfinished files of an earlier process.
 
         Blocks, so it runs in a worker thread.
@@ -224,7 +227,11 @@ class SnapshotScheduler:
 
         def is_own(name: str) -> bool:
             file = snapshot_names.parse_name(location, name)
-            return file is not None and not own.isdisjoint((file.series, snapshot_names.without_timeline(file.series)))
+            if file is None:
+                return False
+            # A predecessor may still be uploading its last snapshot, and a bucket has no lock that would show it.
+            is_abandoned = not is_s3_url(location) or now_s - file.unix_s > _ABANDONED_AFTER_S
+            return file.series in own or (is_abandoned and snapshot_names.without_timeline(file.series) in own)
 
         storage.create_destination(location)
         storage.probe_destination(location)

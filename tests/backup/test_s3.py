@@ -177,6 +177,19 @@ def test_a_failed_multipart_upload_is_aborted(
     assert storage.read_bytes(f"{place}/a") == b"old"
 
 
+def test_a_start_spares_the_last_snapshot_that_its_predecessor_may_be_uploading(place: str) -> None:
+    recent, old = (f"base-n1-{7:016x}-{time.time() - age_s:.0f}.zip.age" for age_s in (0, 7200))
+    for name in recent, old:
+        storage.store_bytes(f"{place}/{name}.json", [b"{}"])
+        s3.start_upload(f"{place}/{name}")
+    options = Options(extra=(f"--snapshot-dir={place}", "--snapshot-schedule=@yearly"))
+    with Cluster(Dqlite(), size=1, options=options) as cluster:
+        cluster.members[0].may_fork = False
+        cluster.start().members[0].wait_log(b"incomplete backup file deleted", 60)
+    assert [name for name, _ in s3.unfinished_uploads(place)] == [recent]
+    assert [name for name, _ in storage.list_files(place) if name.endswith(".json")] == [f"{recent}.json"]
+
+
 def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
     for name in ("own.zip", "own.zip", "foreign.zip", "deeper/own.zip"):
         s3.start_upload(f"{place}/{name}")
