@@ -126,7 +126,8 @@ class UnsentResults:
         memory = self._counter(admission, tenant)
         try:
             if not memory.try_reserve(size_bytes):
-                await asyncio.wait_for(memory.reserve(size_bytes), MAX_TRANSACTION_WAIT_S)
+                async with asyncio.timeout(MAX_TRANSACTION_WAIT_S):
+                    await memory.reserve(size_bytes)
         except TimeoutError:
             return rolled_back_response(_NO_MEMORY)
         return response

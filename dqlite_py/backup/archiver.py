@@ -115,7 +115,8 @@ class LogArchiver:
             await self._guarded_step(is_last=False)
             self._retain()
             with suppress(TimeoutError):
-                await asyncio.wait_for(stopping.wait(), min(SAMPLE_INTERVAL_S, self._interval_s / 2))
+                async with asyncio.timeout(min(SAMPLE_INTERVAL_S, self._interval_s / 2)):
+                    await stopping.wait()
         await self._guarded_step(is_last=True)
 
     async def _guarded_step(self, *, is_last: bool) -> None:

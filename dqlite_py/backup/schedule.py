@@ -159,7 +159,8 @@ class SnapshotScheduler:
             if wanted.is_set() or timeout_s <= 0:
                 return
             with suppress(TimeoutError):
-                await asyncio.wait_for(wanted.wait(), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await wanted.wait()
             if retry_at_s is None and not await self._is_mounted():
                 return
             # The clock may have been put back by years.

@@ -22,7 +22,8 @@ _MAX_ENTRIES: Final = 100_000  # a failing archive can retain far more
 async def add_commit_times(replica: Replica, first_index: int, page: ReadHistoryResponse) -> None:
     """Add one page of the keyspace's commits, from ``first_index`` or else from the oldest entry in the log."""
     with suppress(TimeoutError):  # on a stalled disk, the newest commits stay undated
-        await asyncio.wait_for(replica.wait_applied_and_durable(), _DISK_TIMEOUT_S)
+        async with asyncio.timeout(_DISK_TIMEOUT_S):
+            await replica.wait_applied_and_durable()
     keyspace_id, applied = replica.primary_database_id, replica.applied_index
     index = min(applied, max(first_index - 1, applied - _MAX_ENTRIES, 0))
     if not _has_entries_after(replica, index):

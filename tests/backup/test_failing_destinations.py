@@ -39,7 +39,7 @@ class RestoredMember(FakeBackupMember):
 
     wait_applied = wait_applied_and_durable = finish_writes
 
-    def serve_and_stop(self, interval_s=0, *, is_founding=True, on_serving=lambda: None):
+    def serve_and_stop(self, interval_s=0, *, is_founding=True, on_serving=lambda: None, sleeps_s=(30,)):
         config = SnapshotConfig(
             schedule="0 0 1 1 *", directory=str(self.first), mirror=str(self.mirror), archive_interval_s=interval_s
         )
@@ -51,7 +51,8 @@ class RestoredMember(FakeBackupMember):
                 running = tasks.create_task(service.run())
                 await service.may_serve.wait()
                 on_serving()
-                await asyncio.sleep(30)
+                for sleep_s in sleeps_s:
+                    await asyncio.sleep(sleep_s)
                 await service.save_everything(self.finish_writes)
                 running.cancel()
 
@@ -114,6 +115,14 @@ def test_a_server_that_restarts_without_its_first_destination_continues_its_mirr
     with pytest.raises(SnapshotRefused, match=str(member.first)):
         member.serve_and_stop(interval_s, is_founding=False)
     assert saved_index(member.mirror) == member.applied_index
+
+
+@pytest.mark.parametrize("turns", range(3))
+def test_a_stop_ends_if_it_coincides_with_the_first_archived_file(member, monkeypatch, turns):
+    """That file wakes the scheduler, which must not miss its cancellation."""
+    monkeypatch.setattr(member, "read_barrier", partial(asyncio.sleep, 1 / 2))
+    member.serve_and_stop(10, sleeps_s=[1 / 2] + [0] * turns)
+    assert saved_index(member.first) == member.applied_index
 
 
 def test_a_brief_denial_does_not_let_clients_in_before_the_first_snapshot(member, monkeypatch):

@@ -442,7 +442,7 @@ class Checkpointer:
                 run.hosted.readers.suspend_sql_client_reads()
             run.hosted.db.interrupt_readers(patience_s)
             if (leaving := run.hosted.leave_abandoned_locks()) is not None:
-                self._tasks.spawn(asyncio.wait_for(leaving, None))
+                self._tasks.spawn(asyncio.wait_for(leaving, None))  # noqa: TID251 - a plain await without a timeout
             return False
         await self._databases.persist_base_index(run.hosted, run.base)
         return True
