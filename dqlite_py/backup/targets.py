@@ -181,7 +181,7 @@ class _Cut(NamedTuple):
 
     last: int
     segment: ArchiveSegment
-    changes: Sequence[ArchivedEntry]  # without their data
+    writes: Sequence[ArchivedEntry]  # without their data; any other entry only inherits the previous time
 
 
 def point_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> RecoveryPoint:
@@ -220,7 +220,7 @@ def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut
     if changes is None:
         return None
     earlier = (c.log_index for c in changes if c.unix_s is None or to_ms(c.unix_s) <= to_ms(unix_s))
-    times = [change._replace(data=None) for change in changes]
+    times = [change._replace(data=None) for change in changes if change.data]
     return _Cut(max(earlier, default=segment.first_index - 1), segment, times)
 
 
@@ -235,8 +235,13 @@ def _contradicts(earlier: _Cut, later: _Cut) -> bool:
         return False
     assert earlier.segment.period is not None
     assert later.segment.period is not None
-    following = next((c.unix_s for c in later.changes if c.log_index == end + 1), None)
-    following_ms = later.segment.period.from_ms if following is None else to_ms(following)
+    following_ms = later.segment.period.from_ms
+    if later.segment.first_index <= end + 1:
+        following = next((write for write in later.writes if end < write.log_index <= later.last), None)
+        if following is None and earlier.last == end:  # both cuts have the same data
+            return False
+        if following is not None and following.unix_s is not None:
+            following_ms = to_ms(following.unix_s)
     return following_ms < earlier.segment.period.until_ms - to_ms(COMMIT_TIME_PRECISION_S)
 
 

@@ -66,3 +66,17 @@ def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> N
     place = archived(tmp_path, builder)
     assert rewind_to(place, out, RecoveryTarget(2001.0)).origin.index == BASE + 1
     assert rewind_to(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2
+
+
+def test_an_election_after_an_idle_period_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> None:
+    samples = CommitSamples()
+    stopped, successor = (SegmentBuilder(samples, BASE, 1, None) for _ in range(2))
+    for builder in stopped, successor:
+        builder.add(write(BASE + 1, 2000))
+    stopped.record_idle_until(sample(samples, BASE + 1, 2050))
+    stopped.finish_batch()
+    successor.add(Entry(2, BASE + 2, EntryKind.NORMAL, b""))
+    successor.record_idle_until(sample(samples, BASE + 2, 2060))
+    successor.finished_batches += stopped.finished_batches
+    manifest = rewind_to(archived(tmp_path, successor), tmp_path / "out.zip", RecoveryTarget(2030.0))
+    assert manifest.origin.index in (BASE + 1, BASE + 2)
