@@ -35,7 +35,7 @@ def reset_servers(sides: Sequence[Side], touched: frozenset[str] = frozenset(MET
     newest = _each(sides, _emptied)
     if len(set(newest)) > 1:
         _each(sides, lambda side: _fill(side, max(newest)))
-    _each(sides, lambda side: _begin(side, touched))
+    _each(sides, _begin)
 
 
 def _each(sides: Sequence[Side], act: Callable[[Side], T]) -> list[T]:
@@ -66,9 +66,17 @@ def _emptied(side: Side) -> int:
     return int(side.call("DeleteRange", request).header.revision)
 
 
-def _begin(side: Side, touched: frozenset[str]) -> None:
-    base = side.call("Put", rpc.PutRequest(key=FENCE)).header.revision
-    side.call("Compact", rpc.CompactionRequest(revision=base, physical=True))
+def _put_and_compact(side: Side, puts: int) -> int:
+    revision = max(side.call("Put", rpc.PutRequest(key=FENCE)).header.revision for _ in range(puts))
+    side.call("Compact", rpc.CompactionRequest(revision=revision, physical=True))
+    return int(revision)
+
+
+def _begin(side: Side) -> None:
+    # A server keeps the hash of the history that it compacts, which has the previous sequence's lease IDs.
+    # The second compaction moves that hash beyond "now-2", the earliest revision that a sequence derives.
+    _put_and_compact(side, 1)
+    base = _put_and_compact(side, 3)
     side.observed = ObservedState(base=base, now=base, member_id=side.observed.member_id)
     if not side.observed.member_id:
         side.refresh_leader()

@@ -88,3 +88,9 @@ def test_an_accepted_difference_still_occurs(running: RunningSearch, accepted: A
 def test_random_sequences_give_equal_responses(running: RunningSearch, seed: int) -> None:
     finding = running.search.round(seed)
     assert finding is None, str(finding)
+
+
+def test_a_hash_at_the_compact_revision_does_not_depend_on_the_previous_sequence(running: RunningSearch) -> None:
+    with_chosen_lease = [Step("LeaseGrant", {"TTL": 600}), Step("Put", {"key": "a", "lease": "lease0"})]
+    assert running.pair.run(with_chosen_lease) is None
+    assert running.pair.run([Step("Put", {"key": "a"}), Step("HashKV", {"revision": "base"})]) is None
