@@ -13,6 +13,7 @@ from dqlite_py.errors import (
     MemberExists,
     MemberNotFound,
     TooManyLearners,
+    UnhealthyCluster,
 )
 from dqlite_py.raft import ConfChange, ConfChangeKind, EntryKind, ProposalDropped, RawNode, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import decode_change_context
@@ -189,5 +190,20 @@ def test_a_removal_that_ends_after_the_demotion_has_an_unknown_outcome(
         with pytest.raises(LeaderChanged):
             await leader.replica.remove_member(leaving.number)
         assert [member.id for member in leader.replica.members() if member.is_leaving] == [leaving.number]
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("silence_s", [0.05, 0.3, 0.6])
+def test_a_removal_does_not_count_on_a_voter_that_has_just_failed(tmp_path: Path, silence_s: float) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        failed, healthy = (member for member in cluster.members if member is not leader)
+        await put(leader, b"before")
+        isolate(cluster, failed)
+        await asyncio.sleep(silence_s)
+        with pytest.raises(UnhealthyCluster):
+            await leader.replica.remove_member(healthy.number)
+        await put(leader, b"after")
 
     run_scenario(tmp_path, scene)

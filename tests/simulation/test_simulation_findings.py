@@ -255,17 +255,20 @@ def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
     run_scenario(tmp_path, scene, size=2)
 
 
-def test_an_overwritten_removal_does_not_withhold_the_commit_index(tmp_path: Path) -> None:
+def test_an_overwritten_removal_does_not_withhold_the_commit_index(tmp_path: Path, monkeypatch) -> None:
     """Another entry now has its index, and the commit of that entry may be sent immediately."""
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         one, two = others_than(cluster, old)
         await put(old, b"before")
-        progress = old.raw.progress.values()
-        await cluster.wait_for(lambda: all(each.recent_active for each in progress), "all heard")
-        isolate(cluster, old)
-        last = old.last_index
+        propose, last = old.raw.propose_conf_change, old.last_index
+
+        def propose_in_isolation(_node, change):
+            isolate(cluster, old)
+            return propose(change)
+
+        monkeypatch.setattr(type(old.raw), "propose_conf_change", propose_in_isolation)
         removing = asyncio.create_task(outcome_of(old.replica.remove_member(one.number)))
         await cluster.wait_for(lambda: old.last_index > last, "the removal is in its log")
         await cluster.wait_for(lambda: one.replica.is_leader or two.replica.is_leader, "another")

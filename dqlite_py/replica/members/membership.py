@@ -185,14 +185,16 @@ class MembershipChanger:
 
         The wait ends early once they are a majority of the voters that remain without ``leaving``.
         A connection alone proves nothing: a member that has lost power appears connected for
-        seconds.
+        seconds. Neither does a response from before this call.
         """
-        active = {self._env.member_id}
+        active, began_s = {self._env.member_id}, self._env.clock.now_s()
+        peers = self._transport.counters.peers
         rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
 
         def is_decided() -> bool:
             # The core periodically clears ``recent_active`` until the next heartbeat response.
-            active.update(each for each, known in self._raft.progress.items() if known.recent_active)
+            heard = [each for each, peer in peers.items() if peer.inbound_input_s > began_s]
+            active.update(filter(self._is_responsive, heard))
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
             return len(connected & active) >= majority or len(connected) < majority
