@@ -11,7 +11,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 from dqlite_py.backup import s3
-from dqlite_py.backup.history import HistoryMismatch, WriteChain, marks_differ
+from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, WriteChain, marks_differ
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, RecoveryWindow, Timeline, format_time
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment, to_ms
@@ -192,7 +192,7 @@ def point_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], N
     timeline = reader.timeline
     covering = [s for s in timeline.segments if s.period and s.period.contains(unix_s)]
     cuts = [cut for segment in covering if (cut := _cut(reader, segment, unix_s)) is not None]
-    if any(_contradicts(one, other) or _diverges(reader, one, other) for one, other in permutations(cuts, 2)):
+    if any(_conflicts(reader, one, other) for one, other in permutations(cuts, 2)):
         raise SnapshotRefused(
             reason=f"cannot recover {format_time(to_ms(unix_s))} from {reader.location}: the "
             "cluster's clock was set back and showed that time twice, or a data directory was replaced by "
@@ -224,6 +224,15 @@ def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut
     return _Cut(max(earlier, default=segment.first_index - 1), segment, times)
 
 
+def _conflicts(reader: TimelineReader, earlier: _Cut, later: _Cut) -> bool:
+    """Return whether two cuts disagree. Times do not matter if both cuts end with the same write."""
+    if _contradicts(earlier, later):
+        first, second = (reader.mark_at(SegmentPart(cut.segment, cut.last)) for cut in (earlier, later))
+        if first != second or first == UNKNOWN_MARK:
+            return True
+    return _diverges(reader, earlier, later)
+
+
 def _contradicts(earlier: _Cut, later: _Cut) -> bool:
     """Return whether two files of archived log entries disagree about a commit time.
 
@@ -235,13 +244,15 @@ def _contradicts(earlier: _Cut, later: _Cut) -> bool:
         return False
     assert earlier.segment.period is not None
     assert later.segment.period is not None
-    following_ms = later.segment.period.from_ms
+    nearest = []
     if later.segment.first_index <= end + 1:
-        following = next((write for write in later.writes if end < write.log_index <= later.last), None)
-        if following is None and earlier.last == end:  # both cuts have the same data
+        writes = [write for write in later.writes if write.log_index <= later.last]
+        following = [write for write in writes if write.log_index > end]
+        if not following and earlier.last == end:  # both have the same data, even if their marks are unknown
             return False
-        if following is not None and following.unix_s is not None:
-            following_ms = to_ms(following.unix_s)
+        nearest = following or writes[-1:]  # an empty entry has the time of the last write
+    following_s = nearest[0].unix_s if nearest else None
+    following_ms = later.segment.period.from_ms if following_s is None else to_ms(following_s)
     return following_ms < earlier.segment.period.until_ms - to_ms(COMMIT_TIME_PRECISION_S)
 
 

@@ -68,7 +68,8 @@ def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> N
     assert rewind_to(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2
 
 
-def test_an_election_after_an_idle_period_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_split", [False, True])
+def test_an_election_after_an_idle_period_is_not_taken_for_a_step_of_the_clock(tmp_path: Path, is_split: bool) -> None:
     samples = CommitSamples()
     stopped, successor = (SegmentBuilder(samples, BASE, 1, None) for _ in range(2))
     for builder in stopped, successor:
@@ -76,7 +77,23 @@ def test_an_election_after_an_idle_period_is_not_taken_for_a_step_of_the_clock(t
     stopped.record_idle_until(sample(samples, BASE + 1, 2050))
     stopped.finish_batch()
     successor.add(Entry(2, BASE + 2, EntryKind.NORMAL, b""))
+    if is_split:
+        successor.finish_batch()
     successor.record_idle_until(sample(samples, BASE + 2, 2060))
     successor.finished_batches += stopped.finished_batches
     manifest = rewind_to(archived(tmp_path, successor), tmp_path / "out.zip", RecoveryTarget(2030.0))
     assert manifest.origin.index in (BASE + 1, BASE + 2)
+
+
+def test_members_may_date_the_last_write_before_an_election_differently(tmp_path: Path) -> None:
+    samples = CommitSamples()
+    stopped, successor = SegmentBuilder(samples, BASE, 1, 1_990_000), SegmentBuilder(samples, BASE, 1, 1_990_000)
+    stopped.record_idle_until(sample(samples, BASE, 2001))
+    for builder in stopped, successor:
+        builder.add(write(BASE + 1, 2000))
+    stopped.finish_batch()
+    successor.add(Entry(2, BASE + 2, EntryKind.NORMAL, b""))
+    successor.record_idle_until(sample(samples, BASE + 2, 2005))
+    successor.finished_batches += stopped.finished_batches
+    manifest = rewind_to(archived(tmp_path, successor), tmp_path / "out.zip", RecoveryTarget(2000.5))
+    assert manifest.origin.index == BASE + 2
