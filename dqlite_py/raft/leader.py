@@ -276,7 +276,7 @@ def build_commit_notices(raft: RaftState, only: int = 0) -> list[Message]:
     return notices
 
 
-def broadcast_heartbeat(raft: RaftState) -> None:
+def broadcast_heartbeat(raft: RaftState, *, needs_responses: bool = False) -> None:
     """Send every follower a heartbeat, which also confirms pending ReadIndex requests.
 
     The commit index in a heartbeat never exceeds what the follower has acknowledged, because its
@@ -287,7 +287,7 @@ def broadcast_heartbeat(raft: RaftState) -> None:
     active since the last quorum check.
     """
     context = raft.pending_reads.heartbeat_context()
-    may_skip_response = raft.is_low_latency and raft.config.check_quorum and not context
+    may_skip_response = raft.is_low_latency and raft.config.check_quorum and not (context or needs_responses)
     for peer in raft.peer_ids:
         progress = raft.progress[peer]
         commit = min(progress.match, raft.log.committed)

@@ -175,6 +175,11 @@ class RawNode(RaftState):
         """After stepping down in this term, ask a voter to campaign without waiting for its election timeout."""
         self.messages.append(Message(MessageKind.TIMEOUT_NOW, to=member_id, from_=self.id, term=self.term))
 
+    def request_responses(self) -> None:
+        """As leader, send a heartbeat to which every follower responds, even an idle one."""
+        if self.role is Role.LEADER:
+            broadcast_heartbeat(self, needs_responses=True)
+
     def forget_silent_leader(self) -> None:
         """Forget a leader that has been silent for longer than any server's election timeout.
 

@@ -166,6 +166,9 @@ class FakeCore:
     progress: dict[int, Any] = field(default_factory=dict)
     proposed: list[ConfChange] = field(default_factory=list)
 
+    def request_responses(self) -> None:
+        """``progress`` says who responds."""
+
     def propose_conf_change(self, change: ConfChange) -> None:
         if self.drops:
             raise ProposalDropped("no")
@@ -177,6 +180,8 @@ def membership(core: FakeCore, there: Catalog, reachable: Callable[[int], bool])
         is_serving=True,
         schedule_outputs=lambda: None,
         latest=SimpleNamespace(catalog=there),
+        now_s=lambda: 0.0,
+        counters=SimpleNamespace(peers={each.id: SimpleNamespace(inbound_input_s=1.0) for each in there.members}),
         advertised_urls=lambda _: (),
         connected_peers=lambda: {each.id for each in there.members if reachable(each.id)},
     )

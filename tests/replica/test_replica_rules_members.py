@@ -207,3 +207,17 @@ def test_a_removal_does_not_count_on_a_voter_that_has_just_failed(tmp_path: Path
         await put(leader, b"after")
 
     run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("idle_s", [3.2, 3.7])
+def test_an_idle_cluster_makes_two_concurrent_removals_promptly(tmp_path: Path, idle_s: float) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        distant, *near = others_than(cluster, leader)
+        cluster.network.latency_s = lambda _rng, *ends: 0.02 if distant.name in ends else 0.0005
+        await asyncio.sleep(idle_s)
+        async with asyncio.timeout(0.4):  # of virtual time
+            await asyncio.gather(*(leader.replica.remove_member(member.number) for member in near))
+        assert {member.id for member in leader.replica.members()} == {leader.number, distant.number}
+
+    run_scenario(tmp_path, scene, size=4)

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 
 import msgpack
 
@@ -99,12 +100,12 @@ class MembershipChanger:
         A leader that is asked to remove itself transfers leadership and raises NotLeader, so that
         the request goes to the next leader.
         """
-        active = await self._confirm_remaining_voters(member_id)
-
-        def is_available(voter: int) -> bool:
-            return voter in active and self._is_reachable(voter)
-
         async with self._change_lock:
+            active = await self._confirm_remaining_voters(member_id)
+
+            def is_available(voter: int) -> bool:
+                return voter in active and self._is_reachable(voter)
+
             require_time_left()
             self._require_serving()
             member = validate_remove(self._catalog(), member_id, is_available)
@@ -184,22 +185,27 @@ class MembershipChanger:
         """Before a member is removed, return the members that respond within an election timeout.
 
         The wait ends early once they are a majority of the voters that remain without ``leaving``.
-        A connection alone proves nothing: a member that has lost power appears connected for
-        seconds. Neither does a response from before this call.
+        A leader that leaves waits for all connected voters, because it chooses its successor from them.
+        Neither a connection nor an earlier response proves anything: a member that has lost power
+        appears connected for seconds.
         """
         active, began_s = {self._env.member_id}, self._env.clock.now_s()
-        peers = self._transport.counters.peers
-        rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
+        voters = {m.id for m in self._catalog().members if not m.is_learner}
+        rest, polls = voters - {leaving}, count()
 
         def is_decided() -> bool:
+            if next(polls) % _POLLS_PER_TICK == 0:
+                self._raft.request_responses()
+                self._driver.schedule_outputs()
             # The core periodically clears ``recent_active`` until the next heartbeat response.
-            heard = [each for each, peer in peers.items() if peer.inbound_input_s > began_s]
+            heard = [each for each in rest - active if self._transport.counters.peers[each].inbound_input_s > began_s]
             active.update(filter(self._is_responsive, heard))
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
-            return len(connected & active) >= majority or len(connected) < majority
+            needed = len(connected) if leaving == self._env.member_id else majority
+            return len(connected & active) >= needed or len(connected) < majority
 
-        if self._leadership.is_serving:
+        if self._leadership.is_serving and leaving in voters:
             await self._wait_until(is_decided)
         return active
 
