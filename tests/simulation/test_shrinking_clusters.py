@@ -9,9 +9,9 @@ import pytest
 from tests.simulation.shrinking import run
 
 
-# 1, 21 and 30 fail on version 0.3.0 with two, four and three voters. 11 has a witness. 24 fails if
-# a leader commits its own removal, and 163 if a voter is not demoted first.
-@pytest.mark.parametrize("seed", [1, 11, 21, 24, 30, 163])
+# 1, 21 and 30 fail on version 0.3.0 with two, four and three voters. 11 has a witness. 13 fails if
+# a leader commits its own removal, and 334 if a voter is not demoted first.
+@pytest.mark.parametrize("seed", [1, 11, 13, 21, 30, 334])
 def test_a_cluster_shrinks_to_one_voter_under_message_loss(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["messages lost"]
 
