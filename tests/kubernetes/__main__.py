@@ -22,7 +22,7 @@ from harness import released
 from harness.pki import Authority
 from harness.products import EarlierDqlite
 from harness.toolchains import NotBuilt
-from tests.kubernetes.apiserver_stats import EARLY
+from tests.kubernetes.apiserver_stats import EARLY, OWN_ENDPOINTS
 from tests.kubernetes.datastore import Datastore, dqlite_datastore, etcd_datastore, newest_etcd
 from tests.kubernetes.local_control_plane import ControlPlane
 from tests.kubernetes.programs import Programs, programs
@@ -116,7 +116,7 @@ def report_errors(results: Mapping[str, RunResult]) -> int:
                 print(f"{name}: {title}: {count} x {text[:300]}")
     here = next(iter(results.values()))
     elsewhere = [result.errors for name, result in results.items() if result is not here]
-    known = {EARLY}.union(*elsewhere)
+    known = {EARLY, OWN_ENDPOINTS}.union(*elsewhere)
     own = {kind: count for kind, count in here.errors.items() if kind not in known}
     print(f"kinds of errors in the API servers' logs: {[len(one.errors) for one in results.values()]}")
     for kind, count in own.items() if elsewhere else ():

@@ -53,6 +53,8 @@ class DatastoreCallStats:
 # of grace and then retry, a race that is also lost on etcd. ``count_stale_reads`` detects the case
 # in which the datastore is at fault.
 EARLY = "EARLY"
+# After a restart, both API servers add the returning one to their Service. If they do so at once, one must fail.
+OWN_ENDPOINTS = "OWN_ENDPOINTS"
 # Errors that depend on timing, with any datastore. Each key stands for all texts that match.
 TIMING_ERRORS = {
     # A leader is killed, members are restarted, and so are API servers.
@@ -62,6 +64,7 @@ TIMING_ERRORS = {
         r"|context (deadline exceeded|canceled)|error reading from server|server is shutting down"
         r"|Timeout or abort while handling|Post-timeout activity|(TLS handshake|Handler) timeout"
     ),
+    OWN_ENDPOINTS: re.compile(r"unable to sync kubernetes service: .*the object has been modified"),
     # Two clients write the same object, and one retries.
     "CONFLICT": re.compile(r"the object has been modified"),
     EARLY: re.compile(r'namespaces \\"kube-system\\" not found'),
