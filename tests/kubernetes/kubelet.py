@@ -18,6 +18,7 @@ from tests.kubernetes.api_client import MERGE, ApiClient, ApiError
 
 RENEW_S = 10.0  # as kubelets do
 RETRY_S = 1.0
+ATTEMPTS = 30
 WATCH_S = 600.0
 THREADS = 4
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
@@ -70,18 +71,25 @@ def sync_pod(api: ApiClient, pod: dict[str, Any]) -> None:
     """Complete a pod's deletion, or report the pod as running."""
     head = pod["metadata"]
     path = f"/api/v1/namespaces/{head['namespace']}/pods/{head['name']}"
-    try:
-        if "deletionTimestamp" in head:
-            body = {"gracePeriodSeconds": 0, "preconditions": {"uid": head["uid"]}}
-            api.call("DELETE", path, body)
-        elif not is_ready(pod):
-            kinds = ("Initialized", "Ready", "ContainersReady", "PodScheduled")
-            conditions = [{"type": kind, "status": "True"} for kind in kinds]
-            status = {"phase": "Running", "conditions": conditions, "startTime": now()[:19] + "Z"}
-            api.call("PATCH", f"{path}/status", {"status": status}, MERGE)
-    except ApiError as error:
-        if error.status not in (404, 409):  # the pod is gone, or another one has its name
+    for attempt in range(ATTEMPTS):  # a failed write causes no event that would repeat it
+        try:
+            _advance_pod(api, path, api.get(path) if attempt else pod)
+            return
+        except ApiError as error:
+            if error.status in (404, 409):  # the pod is gone, or another one has its name
+                return
             print(error, file=sys.stderr, flush=True)
+        time.sleep(RETRY_S)
+
+
+def _advance_pod(api: ApiClient, path: str, pod: dict[str, Any]) -> None:
+    if "deletionTimestamp" in pod["metadata"]:
+        api.call("DELETE", path, {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}})
+    elif pod["spec"].get("nodeName") and not is_ready(pod):
+        kinds = ("Initialized", "Ready", "ContainersReady", "PodScheduled")
+        conditions = [{"type": kind, "status": "True"} for kind in kinds]
+        status = {"phase": "Running", "conditions": conditions, "startTime": now()[:19] + "Z"}
+        api.call("PATCH", f"{path}/status", {"status": status}, MERGE)
 
 
 def main() -> None:
