@@ -231,8 +231,8 @@ MUTANTS: Final = (
     Mutant(
         name="unstable-entries-handed-to-application",
         within="RaftLog.max_appliable",
-        old="min(self.committed, self.offset - 1)",
-        new="self.committed",
+        old="allow_unstable or self.committed < self.offset",
+        new="True",
         slip="a quorum has them, so they may be applied",
         breaks="entries are durable here before they are applied (asynchronous storage)",
         chosen_from="code",
