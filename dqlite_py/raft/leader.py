@@ -284,7 +284,7 @@ def broadcast_heartbeat(raft: RaftState, *, needs_responses: bool = False) -> No
 
     On a low-latency network, the leader asks a follower not to respond if the response would add
     nothing. That is the case if no read is pending, and the follower has all entries and has been
-    active since the last quorum check.
+    active since the last quorum check. With ``needs_responses``, every follower must respond.
     """
     context = raft.pending_reads.heartbeat_context()
     may_skip_response = raft.is_low_latency and raft.config.check_quorum and not (context or needs_responses)
