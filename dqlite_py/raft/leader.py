@@ -453,6 +453,7 @@ def _handle_heartbeat_response(raft: RaftState, message: Message) -> None:
     if progress is None:  # pragma: no cover - defensive
         return
     progress.recent_active = True
+    progress.heartbeat_responses += 1
     progress.flow_paused = False
     # Even with a full window this sends an empty append, which reveals lost ones.
     if progress.match < raft.log.last or progress.state is _PROBE:

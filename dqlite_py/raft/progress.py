@@ -27,7 +27,7 @@ class Progress:
 
     ``match`` is the last index that the member acknowledged as durable, ``next`` is the next index
     to send, and ``sent_commit`` is the highest commit index sent. ``recent_active`` is cleared at
-    every quorum check.
+    every quorum check. ``heartbeat_responses`` counts those of the current term.
 
     The in-flight window has the last index and the size of each unacknowledged append. While it is
     full, by count or by size (0 means no size limit), no more entries may be sent.
@@ -39,6 +39,7 @@ class Progress:
         "_max_bytes",
         "_max_messages",
         "flow_paused",
+        "heartbeat_responses",
         "is_learner",
         "is_window_full",
         "match",
@@ -58,6 +59,7 @@ class Progress:
         self.state = ProgressState.PROBE
         self.pending_snapshot = 0
         self.recent_active = False
+        self.heartbeat_responses = 0
         self.flow_paused = False
         self.is_learner = is_learner
         self.is_window_full = False

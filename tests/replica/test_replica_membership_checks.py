@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -24,6 +25,7 @@ from dqlite_py.errors import (
     TooManyLearners,
     UnhealthyCluster,
 )
+from dqlite_py.loop.deadlines import RequestDeadline
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
 from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,
@@ -165,9 +167,14 @@ class FakeCore:
     election_tick: int = 10
     progress: dict[int, Any] = field(default_factory=dict)
     proposed: list[ConfChange] = field(default_factory=list)
+    nominated: list[int] = field(default_factory=list)
 
     def request_responses(self) -> None:
-        """``progress`` says who responds."""
+        for progress in self.progress.values():
+            progress.heartbeat_responses += progress.recent_active
+
+    def nominate(self, member_id: int) -> None:
+        self.nominated.append(member_id)
 
     def propose_conf_change(self, change: ConfChange) -> None:
         if self.drops:
@@ -180,13 +187,12 @@ def membership(core: FakeCore, there: Catalog, reachable: Callable[[int], bool])
         is_serving=True,
         schedule_outputs=lambda: None,
         latest=SimpleNamespace(catalog=there),
-        now_s=lambda: 0.0,
         counters=SimpleNamespace(peers={each.id: SimpleNamespace(inbound_input_s=1.0) for each in there.members}),
         advertised_urls=lambda _: (),
         connected_peers=lambda: {each.id for each in there.members if reachable(each.id)},
     )
     raw: Any = core
-    env = partial_env(history=around, clock=around, random=Random(1))
+    env = partial_env(history=around, random=Random(1))
     return MembershipChanger(env, raw, around, around, around)
 
 
@@ -194,8 +200,8 @@ LEARNER = member(4, learner=True)
 BEHIND = {4: SimpleNamespace(recent_active=True, match=99)}
 SILENT = {4: SimpleNamespace(recent_active=False, match=100)}
 READY = {4: SimpleNamespace(recent_active=True, match=100)}
-ALL_HEARD = {each: SimpleNamespace(recent_active=True, match=100) for each in (1, 2, 3)}
-TWO_SILENT = ALL_HEARD | {2: SimpleNamespace(recent_active=False, match=100)}
+ALL_HEARD = {each: SimpleNamespace(recent_active=True, match=100, heartbeat_responses=5) for each in (1, 2, 3)}
+TWO_SILENT = ALL_HEARD | {2: SimpleNamespace(recent_active=False, match=100, heartbeat_responses=5)}
 WITH_LEARNER = catalog(*STARTED, LEARNER)
 
 
@@ -253,3 +259,20 @@ def test_a_change_is_refused_before_it_is_proposed_or_its_outcome_is_unknown(
 
     run_virtual(main, limit_s=60)
     assert bool(core.proposed) is (error is RequestTimeout)
+
+
+def test_an_expired_removal_does_not_wait_for_silent_voters() -> None:
+    async def main() -> None:
+        changer = membership(FakeCore(progress=TWO_SILENT), catalog(*STARTED), everyone)
+        async with asyncio.timeout(0.001):  # of virtual time
+            with RequestDeadline(0), pytest.raises(RequestTimeout):
+                await changer.remove(3)
+
+    run_virtual(main, limit_s=60)
+
+
+@pytest.mark.parametrize("connected", [[], [2], [3]])
+def test_only_a_connected_server_is_nominated_as_successor(connected: list[int]) -> None:
+    core = FakeCore()
+    membership(core, catalog(*STARTED), connected.__contains__).nominate_successor({2, 3})
+    assert core.nominated == connected

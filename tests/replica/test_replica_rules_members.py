@@ -22,6 +22,7 @@ from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join, peer_url
 from tests.kit.simulation.scenarios import (
     assert_identical,
+    block_inbound,
     get,
     isolate,
     leader_of,
@@ -194,16 +195,20 @@ def test_a_removal_that_ends_after_the_demotion_has_an_unknown_outcome(
     run_scenario(tmp_path, scene)
 
 
+@pytest.mark.parametrize("fail", [isolate, block_inbound])
 @pytest.mark.parametrize("silence_s", [0.05, 0.3, 0.6])
-def test_a_removal_does_not_count_on_a_voter_that_has_just_failed(tmp_path: Path, silence_s: float) -> None:
+def test_a_removal_does_not_count_on_a_voter_that_has_just_failed(tmp_path: Path, silence_s: float, fail) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         failed, healthy = (member for member in cluster.members if member is not leader)
         await put(leader, b"before")
-        isolate(cluster, failed)
+        fail(cluster, failed)
         await asyncio.sleep(silence_s)
-        with pytest.raises(UnhealthyCluster):
-            await leader.replica.remove_member(healthy.number)
+        # The read makes the failed member send to the leader, if it still can.
+        removal, _ = await asyncio.gather(
+            outcome_of(leader.replica.remove_member(healthy.number)), outcome_of(get(failed, b"before"))
+        )
+        assert isinstance(removal, UnhealthyCluster)
         await put(leader, b"after")
 
     run_scenario(tmp_path, scene)

@@ -101,6 +101,7 @@ class MembershipChanger:
         the request goes to the next leader.
         """
         async with self._change_lock:
+            require_time_left()
             active = await self._confirm_remaining_voters(member_id)
 
             def is_available(voter: int) -> bool:
@@ -187,19 +188,18 @@ class MembershipChanger:
         The wait ends early once they are a majority of the voters that remain without ``leaving``.
         A leader that leaves waits for all connected voters, because it chooses its successor from them.
         Neither a connection nor an earlier response proves anything: a member that has lost power
-        appears connected for seconds.
+        appears connected for seconds. Nor do a member's own requests, since its link may be one-way.
         """
-        active, began_s = {self._env.member_id}, self._env.clock.now_s()
+        active = {self._env.member_id}
         voters = {m.id for m in self._catalog().members if not m.is_learner}
         rest, polls = voters - {leaving}, count()
+        earlier_responses = {each: self._heartbeat_responses(each) for each in rest}
 
         def is_decided() -> bool:
             if next(polls) % _POLLS_PER_TICK == 0:
                 self._raft.request_responses()
                 self._driver.schedule_outputs()
-            # The core periodically clears ``recent_active`` until the next heartbeat response.
-            heard = [each for each in rest - active if self._transport.counters.peers[each].inbound_input_s > began_s]
-            active.update(filter(self._is_responsive, heard))
+            active.update(each for each in rest if self._heartbeat_responses(each) > earlier_responses[each])
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
             needed = len(connected) if leaving == self._env.member_id else majority
@@ -208,6 +208,10 @@ class MembershipChanger:
         if self._leadership.is_serving and leaving in voters:
             await self._wait_until(is_decided)
         return active
+
+    def _heartbeat_responses(self, member_id: int) -> int:
+        progress = self._raft.progress.get(member_id)
+        return 0 if progress is None else progress.heartbeat_responses
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Poll ``condition`` for at most an election timeout, and return whether it holds."""
