@@ -10,19 +10,22 @@ import pytest
 
 from dqlite_py.pb import sql_pb2
 from harness.processes import Cluster
+from harness.products import Options
 
 _DATABASE_NUMBERS = itertools.count()
+# Parallel tests can starve the leader for a second, and an election would be a fault that no test here expects.
+_ELECTION_MS = 5000
 
 
 @pytest.fixture(scope="session")
 def _running_cluster() -> Iterator[Cluster]:
-    with Cluster() as cluster:
+    with Cluster(options=Options(election_ms=_ELECTION_MS)) as cluster:
         yield cluster.start()
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(_running_cluster: Cluster) -> Iterator[Cluster]:
-    """Three voters with default settings. Each test uses a database or key prefix of its own."""
+    """Three voters with a stable leader. Each test uses a database or key prefix of its own."""
     pids = _running_cluster.pids()
     yield _running_cluster
     assert _running_cluster.pids() == pids, "a test of this module stopped or restarted a shared server"
