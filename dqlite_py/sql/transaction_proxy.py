@@ -25,6 +25,8 @@ from dqlite_py.sql.transactions import TRANSACTION_BEGIN_CALL, TRANSACTION_STEP_
 from dqlite_py.sqlite.statement_errors import SQLITE_MISUSE, StatementError
 
 _ABORT_TIMEOUT_S: Final = 1.0
+_LARGE_REPLY_BYTES: Final = 4 << 20
+_HEARTBEAT_PAUSE_S: Final = 0.002  # a due heartbeat needs several iterations of the event loop
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
 
 
@@ -119,7 +121,7 @@ class TransactionProxy:
                 raise
             response = rolled_back_response()
         else:
-            response = pb.TransactResponse.FromString(reply[APPLIED_INDEX_BYTES:])
+            response = await _decode_reply(reply)
             if commits:
                 self._set_open(response.open)  # the wait may fail
                 index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
@@ -141,3 +143,18 @@ class TransactionProxy:
     def _encode(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
         packed: bytes = msgpack.packb([caller, self._transaction_id, request.SerializeToString()])
         return packed
+
+
+async def _decode_reply(reply: bytes) -> pb.TransactResponse:
+    """Decode the leader's reply, and let the event loop run before and after a large one.
+
+    On the leader, the reply has just been encoded, and it is encoded again for the client. Together,
+    these steps could block a busy machine's heartbeats for an election timeout.
+    """
+    is_large = len(reply) >= _LARGE_REPLY_BYTES
+    if is_large:
+        await asyncio.sleep(_HEARTBEAT_PAUSE_S)
+    response = pb.TransactResponse.FromString(reply[APPLIED_INDEX_BYTES:])
+    if is_large:
+        await asyncio.sleep(_HEARTBEAT_PAUSE_S)
+    return response

@@ -494,7 +494,7 @@ class LeaderTransactions:
 
         try:
             result = await writer.run(partial(_run_job, transaction, transaction.calling, job, registered=registered))
-            return pb.TransactResponse(result=result, results=batch, open=True)
+            return _success_response(result, batch)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == SQLITE_INTERNAL or transaction.is_tentative:
@@ -667,6 +667,16 @@ def _run_batch(
         has_called = transaction.calling is not None and transaction.calling.has_called
         if size_bytes > _BATCH_RESULT_BYTES or has_called or transaction.writer.has_ended:
             return
+
+
+def _success_response(result: pb.Result | None, batch: list[pb.Result]) -> pb.TransactResponse:
+    # The constructor would serialize and parse each result, which takes four times the memory of a copy.
+    response = pb.TransactResponse(open=True)
+    if result is not None:
+        response.result.CopyFrom(result)
+    for each in batch:
+        response.results.add().CopyFrom(each)
+    return response
 
 
 def rolled_back_response(

@@ -54,6 +54,27 @@ def test_a_transaction_through_a_follower_is_like_one_of_sqlite(tmp_path: Path) 
     play_sql(tmp_path, scene)
 
 
+@pytest.mark.parametrize(("megabytes", "lets_timers_run"), [(1, False), (5, True)])
+def test_timers_run_between_the_copies_of_a_large_result(tmp_path: Path, monkeypatch, megabytes, lets_timers_run):
+    async def scene(cluster: SimCluster) -> None:
+        leader, timer = leader_of(cluster), asyncio.Event()
+        talk, call_member = SimTransaction(leader), leader.replica.call_member
+
+        async def call_and_start_timer(*arguments):
+            reply = await call_member(*arguments)
+            asyncio.get_running_loop().call_later(0.001, timer.set)  # like a heartbeat that is due
+            return reply
+
+        await talk.begin(packs_rows=True)
+        monkeypatch.setattr(leader.replica, "call_member", call_and_start_timer)
+        response = await talk.execute("VALUES " + ",".join(["(zeroblob(1000000))"] * megabytes))
+        assert timer.is_set() is lets_timers_run
+        assert sum(map(len, response.result.packed_rows)) // 1_000_000 == megabytes
+        assert not (await talk.commit()).HasField("error")
+
+    play_sql(tmp_path, scene)
+
+
 def test_a_blob_is_written_in_chunks(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
