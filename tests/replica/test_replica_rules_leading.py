@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import InvariantBroken, LeaderChanged, NotLeader
+from dqlite_py.errors import InvariantBroken, LeaderChanged, NotLeader, RequestTimeout
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Entry, Message, MessageKind, Role
 from dqlite_py.replica.core import entries
@@ -213,5 +214,28 @@ def test_a_deposed_leader_refuses_writes_that_it_did_not_propose(tmp_path: Path)
         cluster.network.heal()
         await writing
         await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_finishing_the_writes_applies_the_proposed_ones_and_refuses_later_ones(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await cluster.settle()
+        leader = leader_of(cluster)
+        index = leader.last_index + 1
+        for member in cluster.members:
+            slow_down(member, "log", 0.1)
+        proposed = asyncio.create_task(put(leader, b"proposed"))
+        await cluster.wait_for(lambda: leader.last_index == index, "the proposal")
+        assert leader.replica.applied_index < index
+        await leader.replica.finish_writes()
+        assert leader.replica.applied_index == index
+        await proposed
+        late = asyncio.gather(*(outcome_of(put(member, b"late")) for member in cluster.members))
+        await asyncio.sleep(0.05)
+        assert leader.hosted[0].rollback_count == 1  # the retries are not executed
+        assert all(isinstance(outcome, RequestTimeout) for outcome in await late)
+        with closing(await leader.replica.copy_primary_database()) as copy:
+            assert copy.index == leader.last_index == index
 
     run_scenario(tmp_path, scene)

@@ -217,7 +217,7 @@ class Leadership:
         return index is not None
 
     def _start(self) -> None:
-        if self._raft.lead_transferee:
+        if self._raft.lead_transferee or not self._driver.accepts_writes:  # every proposal would be refused
             return
         for number, slot in list(self.stopped_pipelines.items()):
             hosted = slot.hosted
