@@ -14,9 +14,10 @@ from dqlite_py.journal import DataDir, LogManifest, MemberIdentity
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import _document_checksum, load_checksummed, store_checksummed
+from dqlite_py.journal.discard_marker import DiscardMarker, MissingEntry
 from dqlite_py.raft import ConfState
 from dqlite_py.system.disk import OsDisk
-from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk, no_space
 
 IDENTITY = MemberIdentity(0xFFFF_0000_1234_5678, 0x8E9E05C52164694D, "alpha")
 
@@ -164,3 +165,20 @@ def test_a_checksummed_file_of_the_next_version_is_refused() -> None:
     assert load_checksummed(disk, "/d/file", b"KIND", 2) == b"body"
     with pytest.raises(NewerFormat):
         load_checksummed(disk, "/d/file", b"KIND", 1)
+
+
+def test_a_discard_can_be_committed_again_after_its_directory_sync_failed() -> None:
+    disk, entry = SimulatedDisk(Random(0)), MissingEntry(log_index=70, term=4)
+    directory = DataDir.open(disk, "/d")
+    disk.mkdir(directory.generation_path(1))
+    base.store(disk, directory.base_index_path(1, "etcd"), base.BaseIndex(9, 9))
+    marker = DiscardMarker(disk, directory, 1, "etcd")
+    marker.prepare(entry)
+    assert marker.load() is None
+    disk.fault = lambda operation, _: no_space() if operation == "sync_dir" else None
+    with pytest.raises(OSError, match="No space"):
+        marker.commit()
+    disk.fault = None
+    marker.commit()
+    disk.crash()
+    assert marker.load() == entry

@@ -237,3 +237,12 @@ def test_an_io_error_while_a_segment_is_renamed_for_reuse_stops_the_log() -> Non
     log.disk.fault = None
     with pytest.raises(DiskFailed, match="Errno 5"):
         log.vote(2, 1)
+
+
+def test_the_reserve_does_not_hide_a_lack_of_inodes() -> None:
+    disk = _disk()
+    disk.mkdir(DIRECTORY)
+    reserving = DiskReserve(disk, DIRECTORY, _BALLAST_BYTES).disk
+    assert reserving.has_free_inodes(DIRECTORY)
+    disk.lacks_inodes = True
+    assert not reserving.has_free_inodes(DIRECTORY)

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.undo_file import UndoFile
-from tests.kit.simulation.disk import PowerCut, SimulatedDisk
+from tests.kit.simulation.disk import PowerCut, SimulatedDisk, no_space
 
 PAGE = 512
 PATH = "/data/one.undo"
@@ -97,3 +97,16 @@ def test_a_disk_error_is_reported() -> None:
     for failing in (lambda: undo.save(7, [2], page), undo.clear, lambda: found(world, 7)):
         with pytest.raises(DiskFailed):
             failing()
+
+
+def test_invalidation_tolerates_a_full_disk_but_no_other_error() -> None:
+    world = disk()
+    UndoFile(world, PATH, PAGE).save(7, [1], page)
+    undo = UndoFile(world, PATH, PAGE)
+    assert dict(undo.saved_pages(7))
+    world.fault = lambda operation, _: no_space() if operation == "pwrite" else None
+    undo.invalidate()
+    assert found(world, 7) == {1: page(1)}
+    world.fault = lambda *_: OSError(5, "Input/output error")
+    with pytest.raises(DiskFailed):
+        undo.invalidate()

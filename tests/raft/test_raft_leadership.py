@@ -348,3 +348,10 @@ def test_first_election_is_early_with_a_majority_unless_there_is_a_leader() -> N
     cluster.tick(1, 1)
     cluster.settle()
     assert (late.role, late.leader_id, late.term) == (Role.FOLLOWER, 1, cluster[1].term)
+
+
+def test_a_follower_that_is_told_to_step_down_keeps_its_leader() -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster[2].step_down()
+    assert (cluster[2].leader_id, cluster[2].campaign_delay_ticks) == (1, 0)

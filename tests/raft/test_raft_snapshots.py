@@ -209,3 +209,12 @@ def test_memory_storage_refuses_indexes_that_it_does_not_hold() -> None:
     with pytest.raises(EntryUnavailable):
         storage.entries(6, 7, 99)
     assert storage.term(5) == 2
+
+
+def test_the_start_of_the_log_is_probed_only_by_the_leader_and_only_on_members() -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    for sender, receiver in (2, 3), (1, 9), (1, 3):
+        cluster[sender].probe_log_start(receiver)
+        cluster.work(sender)
+    assert [(one.kind, one.from_, one.to) for one in cluster.network] == [(MessageKind.APP, 1, 3)]

@@ -18,6 +18,7 @@ from dqlite_py.vfs.frames import (
     decode,
     encode,
     encode_deltas,
+    encoded_database_bytes,
     has_deltas,
     resulting_checksums,
 )
@@ -155,3 +156,9 @@ def test_both_encodings_reveal_the_checksums_of_their_pages() -> None:
     expected = {number: page_checksum(number, image) for number, image in batch.pages}
     deltas = encode_deltas(batch, lambda number: bytes(512) if number % 2 else b"")
     assert resulting_checksums(deltas) == resulting_checksums(encode(batch)) == expected
+
+
+@pytest.mark.parametrize("page_size", PAGE_SIZES)
+def test_the_database_size_is_known_without_decoding_the_batch(page_size: int) -> None:
+    batch = FrameBatch(page_size, 70_000, ((2, bytes(page_size)),))
+    assert encoded_database_bytes(encode(batch)) == 70_000 * page_size
