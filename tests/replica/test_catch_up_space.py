@@ -11,20 +11,26 @@ from dataclasses import replace
 import pytest
 
 from dqlite_py.cluster import reset
-from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.errors import DqliteError, PeerFailed, StartRefused
 from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.discard_marker import MARKER_FILE
+from dqlite_py.replica.apply import space_monitor
 from dqlite_py.replica.copy import page_reuse
+from dqlite_py.replica.copy.snapshot_format import encode_header
 from dqlite_py.replica.core.catch_up import Cause
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.simulation.cluster import SMALL_STORAGE
 from tests.kit.simulation.disk import PowerCut, no_space
 from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
     assert_identical,
+    diagnoses,
     get,
     isolate,
     leader_of,
     others_than,
+    outcome_of,
     put,
     put_many,
     run_scenario,
@@ -380,3 +386,99 @@ def test_a_follower_that_cannot_write_its_log_is_reported_until_it_can(tmp_path)
         await cluster.wait_for(lambda: not blocking_delays(leader), "the end of the report", 5.0)
 
     run_scenario(tmp_path, scene)
+
+
+def test_the_log_is_trimmed_past_a_follower_that_stays_full(tmp_path, monkeypatch):
+    monkeypatch.setattr(space_monitor, "_MAX_FULL_S", 10.0)
+
+    async def scene(cluster):
+        await cluster.settle()
+        leader = leader_of(cluster)
+        full = others_than(cluster, leader)[0]
+        full.disk.fault = lambda operation, _: no_space() if operation == "pwrite" else None
+        await put_many(leader, "missed", 5)
+        needed_index = leader.match_of(full.number) + 1
+        await asyncio.sleep(8.0)
+        assert leader.first_index <= needed_index
+        await cluster.wait_for(lambda: leader.first_index > needed_index, "a trim", 30.0)
+        full.disk.fault = None
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+async def isolated_follower_and_newer_header(cluster):
+    """Return a follower whose disk would block SQL writes with a second copy, and the header of a newer snapshot."""
+    await cluster.settle()
+    leader = leader_of(cluster)
+    follower = others_than(cluster, leader)[0]
+    isolate(cluster, follower)
+    await put(leader, b"missed")
+    leader.want_snapshot()
+    stage = await cluster.wait_for(lambda: leader.stage, "a stage")
+    follower.disk.free = SMALLEST_FLOORS.sql_bytes
+    return follower, encode_header(stage.header)
+
+
+def test_a_server_keeps_its_databases_while_the_witness_is_unreachable(tmp_path):
+    async def scene(cluster):
+        behind, header = await isolated_follower_and_newer_header(cluster)
+        cluster.network.crash(cluster.witness.name)
+        await behind.sink.serve_begin(header)
+        assert not behind.replica.has_discarded_databases
+
+    run_scenario(tmp_path, scene, kind=lambda seed, folder, *_: SimWitnessCluster(seed, folder, limits=LIMITS))
+
+
+def test_a_repeated_request_discards_the_databases_only_once(tmp_path):
+    async def scene(cluster):
+        follower, header = await isolated_follower_and_newer_header(cluster)
+        await asyncio.gather(follower.sink.serve_begin(header), follower.sink.serve_begin(header))
+        assert follower.replica.has_discarded_databases
+        assert len(warnings_with(follower, "overwriting")) == 1
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_a_member_keeps_databases_that_are_as_new_as_the_snapshot(tmp_path):
+    async def scene(cluster):
+        follower, header = await isolated_follower_and_newer_header(cluster)
+        await cluster.settle()
+        await follower.sink.serve_begin(header)
+        assert await get(follower, b"missed", serializable=True) == b"x"
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_a_member_keeps_its_databases_if_its_log_catches_up_just_before_the_discard(tmp_path):
+    async def scene(cluster):
+        follower, header = await isolated_follower_and_newer_header(cluster)
+        async with follower.parts.checkpointer.lock:  # the discard waits for it
+            beginning = asyncio.create_task(outcome_of(follower.sink.serve_begin(header)))
+            await asyncio.sleep(0.1)
+            await cluster.settle()
+        assert isinstance(await beginning, PeerFailed)
+        assert not any(path.endswith(MARKER_FILE) for path in follower.disk.files())
+        assert await get(follower, b"missed", serializable=True) == b"x"
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_a_sender_without_space_is_not_blamed_for_a_member_that_has_stopped(tmp_path):
+    async def scene(cluster):
+        leader = leader_of(cluster)
+        stopped = await join(cluster, leader)
+        stopped.disk.free = 0
+        await cluster.wait_for(lambda: blocking_delays(leader), "a refused offer")
+        await stopped.crash()
+        await asyncio.sleep(10.0)
+        leader.disk.fault = lambda _, path: no_space() if "/staging/" in path else None
+        waiting = await join(cluster, leader, read_replica=True)
+        slow_down(waiting, "files", 1.0)
+        await cluster.wait_for(lambda: leader.stage, "a stage")
+        await put(leader, b"meanwhile")
+        await leader.replica.checkpoint()
+        await cluster.wait_for(lambda: blocking_delays(leader), "a report")
+        assert diagnoses(leader) == {(waiting.number, Cause.SENDER)}
+
+    run_scenario(tmp_path, scene, size=1, limits=LIMITS)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import msgpack
 import pytest
 
-from dqlite_py.errors import DatabasesDiscarded, NoLeader
+from dqlite_py.errors import DatabasesDiscarded, NoLeader, PeerFailed
 from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
@@ -100,5 +101,14 @@ def test_the_lack_of_databases_is_reported_without_a_leader(tmp_path, restarts):
         await assert_identical(cluster)
         await asyncio.sleep(10.0)
         assert not any(one.replica.stats.catch_up_delays() for one in cluster.members)
+
+    run_scenario(tmp_path, scene, limits=LIMITS)
+
+
+def test_a_member_without_databases_is_no_source_for_a_repair(tmp_path):
+    async def scene(cluster):
+        member = await interrupt_overwriting(cluster)
+        with pytest.raises(PeerFailed):
+            await member.parts.repair_source.serve_begin(msgpack.packb([member.replica.primary_database_id, 0]))
 
     run_scenario(tmp_path, scene, limits=LIMITS)

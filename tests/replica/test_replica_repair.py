@@ -11,22 +11,27 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+import msgpack
 import pytest
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DamagedPage, NoIntactCopy, SnapshotDamaged
+from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.raft import MessageKind
 from dqlite_py.replica.copy.scrubber import find_btree_damage
+from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage import hosted_database
-from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM
+from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM, DamagedPageError
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
     assert_identical,
+    diagnoses,
     get,
     leader_of,
     others_than,
+    outcome_of,
     put,
     put_many,
     run_scenario,
@@ -34,7 +39,7 @@ from tests.kit.simulation.scenarios import (
     slow_down,
 )
 from tests.replica.repair_scenes import QUIET, damage, file_of, wait_until_repaired
-from tests.replica.user_databases import create_database, rows, write
+from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 # The log keeps the entries that created the databases.
 LONG_LOG = replace(QUIET, catch_up_entries=1 << 20, catch_up_bytes=1 << 30)
@@ -672,6 +677,135 @@ def test_damage_that_a_rollback_finds_is_repaired_or_stops_the_member(
         leader.leadership.roll_back_speculation(hosted)
         await cluster.wait_for(lambda: leader.stopped_by or wait_until_repaired(leader), "a repair or a stop")
         assert leader.stopped_by is (None if is_repairable else error)
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)
+
+
+async def follower_with_database(cluster: SimCluster) -> SimReplica:
+    """Return a follower that has checkpointed the database "app" with one row."""
+    leader = await create_database(cluster)
+    await write(leader, "app", "INSERT INTO t(b) VALUES('kept')")
+    await cluster.settle()
+    follower = others_than(cluster, leader)[0]
+    await follower.replica.checkpoint()
+    return follower
+
+
+def test_a_requested_repair_succeeds_despite_the_remains_of_an_earlier_download(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = await follower_with_database(cluster)
+        directory = f"{victim.path}/{REPAIR_DIRECTORY}"
+        victim.disk.mkdir(directory)
+        victim.disk.allocate(f"{directory}/{victim.hosted[0].record.file_name}", 1 << 20)
+        await victim.replica.repair_primary_database("its keys differ")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the repair", limit_s=1)
+        assert victim.disk.listdir(directory) == []
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_source_reports_damage_that_occurs_during_the_download(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        source = await follower_with_database(cluster)
+        call = partial(leader_of(cluster).replica.call_member, source.number, timeout_s=5.0)
+        request = msgpack.packb([hosted_by(source, "app").record.creation_index, 0])
+        number, *_ = msgpack.unpackb(await call("copy.begin", request))
+        damage(source, "app")
+        with pytest.raises(SnapshotDamaged):
+            await call("copy.piece", msgpack.packb([number, 0]))
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_repair_that_waits_for_space_ends_when_its_database_is_dropped(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = await follower_with_database(cluster)
+        victim.disk.free = SMALLEST_FLOORS.reserve_bytes // 2
+        damage(victim, "app")
+        await victim.parts.scrubber.scrub_all()
+        delay = victim.number, Cause.REPAIR
+        await cluster.wait_for(lambda: delay in diagnoses(victim), "a report")
+        await leader_of(cluster).replica.databases.drop("app")
+        await cluster.wait_for(lambda: delay not in diagnoses(victim), "the end of the report")
+        assert (victim.stopped_by, victim.parts.counters.repaired_databases) == (None, 0)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_missing_file_is_not_copied_and_its_replacement_may_use_all_space_above_the_reserve(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = await follower_with_database(cluster)
+        await victim.crash()
+        victim.disk.unlink(file_of(victim, "app"))
+        victim.disk.free = SMALLEST_FLOORS.reserve_bytes // 2
+        await victim.start()
+        await cluster.wait_for(lambda: (victim.number, Cause.REPAIR) in diagnoses(victim), "a report")
+        victim.want_snapshot()
+        await asyncio.sleep(1.0)
+        assert victim.stage is None
+        victim.disk.free = 2 * SMALLEST_FLOORS.reserve_bytes
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the repair")
+        assert await rows(victim, "app") == ["kept"]
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_damaged_file_is_not_discarded_after_its_database_was_dropped(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = await follower_with_database(cluster)
+        hosted = hosted_by(victim, "app")
+        victim.disk.free = SMALLEST_FLOORS.temporary_bytes
+        async with victim.parts.checkpointer.lock:  # the repair waits for it before it discards the file
+            victim.parts.tasks.fail(CorruptFile(path=hosted.db.path, detail="simulated"))
+            await asyncio.sleep(0.5)
+            await leader_of(cluster).replica.databases.drop("app")
+            await settle_follower(cluster, victim)
+        await asyncio.sleep(1.0)
+        assert not any("discarding" in line for line in victim.warnings)
+        assert victim.stopped_by is None
+        assert victim.disk.listdir(f"{victim.path}/{REPAIR_DIRECTORY}") == []
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_discarded_page_without_a_checksum_is_not_read_as_zeros(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        checksums = hosted_by(await follower_with_database(cluster), "app").db.checksums
+        checksums.invalidate([2])
+        verify_zeros = partial(checksums.verify, bytes(QUIET.page_size), QUIET.page_size, QUIET.page_size)
+        verify_zeros()
+        checksums.reject_unknown(2)
+        with pytest.raises(DamagedPageError):
+            verify_zeros()
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_deposed_leader_does_not_commit_its_own_entries_to_install_a_newer_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await cluster.settle()
+        old = leader_of(cluster)
+        committed = old.commit_index
+        old.keep_role()
+        monkeypatch.setattr(old.driver, "step", lambda _message: None)  # calls still pass, but no Raft messages
+        for other in others_than(cluster, old):
+            step = other.driver.step
+            monkeypatch.setattr(other.driver, "step", lambda one, step=step: one.from_ == old.number or step(one))
+        writing = asyncio.create_task(outcome_of(put(old, b"uncommitted")))
+        await cluster.wait_for(lambda: cluster.leader is not old, "another leader")
+        assert old.last_index >= leader_of(cluster).commit_index > committed
+        await old.replica.repair_primary_database("simulated")
+        await cluster.wait_for(lambda: any(f"/{REPAIR_DIRECTORY}/" in path for path in old.disk.files()), "a download")
+        await asyncio.sleep(1.0)
+        assert (old.replica.leader_id, old.commit_index) == (old.number, committed)
+        monkeypatch.undo()
+        old.release_role()
+        await cluster.wait_for(lambda: wait_until_repaired(old), "the repair")
+        await writing
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import (
     assert_identical,
     leader_of,
@@ -137,3 +138,29 @@ def test_the_integrity_check_waits_for_the_replay(tmp_path: Path) -> None:
         assert found.problems == []
 
     run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
+
+
+def test_a_new_member_does_not_interrupt_the_transfer_to_a_future_voter(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counters, first = leader.replica.stats.counters, await join(cluster, leader)
+        slow_down(first, "files", 1.0)
+        await cluster.wait_for(lambda: counters.snapshots_sending[first.number], "a transfer")
+        second = await join(cluster, leader, read_replica=True)
+        await cluster.wait_for(lambda: second.snapshots_received, "the second snapshot")
+        assert (counters.snapshots_sent[first.number], counters.snapshots_failed.total()) == (1, 0)
+
+    run_scenario(tmp_path, scene, size=1)
+
+
+def test_no_snapshot_is_made_for_a_member_that_was_removed_during_the_offer(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        joiner = await join(cluster, leader)
+        slow_down(joiner, "files", 0.2)
+        await cluster.wait_for(joiner.parts._snapshot_space.is_snapshot_expected, "an offer")
+        await leader.replica.remove_member(joiner.number)
+        await asyncio.sleep(2.0)
+        assert (leader.stage, leader.stopped_by) == (None, None)
+
+    run_scenario(tmp_path, scene, size=1)

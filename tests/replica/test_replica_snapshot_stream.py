@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
@@ -35,6 +36,7 @@ from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from tests.kit.simulation.disk import SimulatedDisk, no_space
 from tests.kit.simulation.loop import SimWorkers, run_virtual
+from tests.kit.simulation.scenarios import LateStartWorker, outcome_of
 from tests.replica.replica_env import partial_env
 from tests.replica.snapshot_scenes import InlineWorker
 
@@ -243,6 +245,36 @@ def test_a_retry_that_is_queued_behind_a_chunk_without_space_is_refused_too() ->
         disk.fault = lambda operation, _: next(errors, None) if operation == "pwrite" else None
         outcomes = await asyncio.gather(sink.serve_chunk(chunk), sink.serve_chunk(chunk), return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [CopyRefused, CopyRefused]
+        assert not disk.exists("/d/db/2")
+
+    run_virtual(main)
+
+
+def test_no_transfer_begins_while_a_snapshot_is_being_installed() -> None:
+    async def main() -> None:
+        disk = SimulatedDisk(Random(0))
+        sink = new_sink(disk)
+        for method, payload in stream():
+            await getattr(sink, method)(payload)
+        sink.is_installing, received = True, disk.files()
+        with pytest.raises(PeerFailed):
+            await sink.serve_begin(encode_header(replace(HEAD, index=80)))
+        assert disk.files() == received
+
+    run_virtual(main)
+
+
+def test_a_queued_chunk_of_an_obsolete_snapshot_is_not_written() -> None:
+    async def main() -> None:
+        disk = SimulatedDisk(Random(0))
+        worker: Any = InlineWorker()
+        sink = new_sink(disk, LateStartWorker(worker, 1.0))
+        (_, header), (_, chunk), *_ = stream()
+        await sink.serve_begin(header)
+        writing = asyncio.create_task(outcome_of(sink.serve_chunk(chunk)))
+        await asyncio.sleep(0.5)
+        await sink.discard_if_obsolete(HEAD.index)
+        assert isinstance(await writing, PeerFailed)
         assert not disk.exists("/d/db/2")
 
     run_virtual(main)
