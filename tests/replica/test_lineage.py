@@ -20,6 +20,7 @@ from tests.kit.simulation.join import join
 from tests.kit.simulation.scenarios import leader_of, put_many, run_scenario, settle_follower
 
 LINEAGE = 0xFEDC_BA98_7654_3210, 1 << 40
+AUTO_RESTORE_INDEX = LINEAGE[1] + 7
 MEMBERS = tuple(Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2))
 BRANCHED = Catalog((1 << 64) - 1, MEMBERS, (), (9,), *LINEAGE, StampState(1_700_000 << 30, True))
 REMOVE_MEMBER_2 = """
@@ -59,7 +60,7 @@ class Branched(SimReplica):
         super().prepare(members)
         manifest = manifests.load(self.disk, self.path)
         assert manifest is not None
-        catalog = catalogs.decode(manifest.payload)
+        catalog = replace(catalogs.decode(manifest.payload), auto_restore_index=AUTO_RESTORE_INDEX)
         payload = catalogs.encode(replace(catalog, parent_cluster_id=LINEAGE[0], branch_index=LINEAGE[1]))
         manifests.store(self.disk, self.path, replace(manifest, payload=payload))
 
@@ -79,5 +80,6 @@ def test_the_lineage_reaches_a_joiner_and_survives_trims_and_restarts(tmp_path: 
             await member.crash()
             await member.start()
             assert member.replica.branch_origin == LINEAGE
+            assert member.replica.auto_restore_index == AUTO_RESTORE_INDEX
 
     run_scenario(tmp_path, scene, size=1, kind=BranchedCluster)

@@ -7,6 +7,7 @@ import errno
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -31,7 +32,7 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
 )
 from tests.replica.repair_scenes import file_of
-from tests.replica.user_databases import create_database, rows
+from tests.replica.user_databases import create_database, hosted_by, rows
 
 
 def refuse_writes(member: SimReplica, path_part: str) -> None:
@@ -181,3 +182,30 @@ def test_the_first_of_several_fatal_errors_is_reported() -> None:
             assert await outcome_of(tasks.wait_for_failure()) is first
 
     run_virtual(main)
+
+
+def test_a_member_stops_if_it_cannot_count_its_free_inodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member = leader_of(cluster)
+        monkeypatch.setattr(member.disk, "has_free_inodes", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        error = await cluster.wait_for(lambda: member.stopped_by, "a stop")
+        assert isinstance(error, DiskFailed)
+        assert error.path == member.path
+        await member.crash()
+
+    run_scenario(tmp_path, scene, size=1)
+
+
+def test_a_member_stops_if_it_cannot_roll_back_a_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member, error = await create_database(cluster), DiskFailed(path="app", detail="unreadable")
+        transaction = await member.replica.databases.begin_transaction("app", 5.0)
+        await transaction.run(lambda session: list(session.execute("INSERT INTO t(b) VALUES(1)")))
+        with monkeypatch.context() as patch:
+            patch.setattr(hosted_by(member, "app").db, "abort_transaction", Mock(side_effect=error))
+            transaction.roll_back()
+            assert await cluster.wait_for(lambda: member.stopped_by, "a stop") is error
+        await cluster.settle()
+        assert await rows(member, "app") == []
+
+    run_scenario(tmp_path, scene, size=1)

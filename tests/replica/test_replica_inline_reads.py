@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
@@ -88,3 +89,15 @@ def test_a_disk_error_during_an_inline_read_stops_the_replica(tmp_path: Path) ->
         await cluster.wait_for(lambda: leader.parts.tasks._error, "the replica knows")
 
     run_scenario(tmp_path, scene)
+
+
+def test_an_interrupted_inline_read_is_left_to_a_reader_thread(tmp_path: Path) -> None:
+    def interrupted(_session: Any) -> None:
+        raise apsw.InterruptError
+
+    async def scene(cluster: SimCluster) -> None:
+        databases = (await create_database(cluster)).replica.databases
+        assert databases.read_inline("app", interrupted) is None
+        assert databases.read_inline("app", texts) == (["old"], databases.last_write_index("app"))
+
+    run_scenario(tmp_path, scene, size=1)

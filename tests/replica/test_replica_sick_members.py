@@ -13,7 +13,17 @@ from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.network.reachability import ADVICE_HANDSHAKE_FAILS, ADVICE_SILENT
-from tests.kit.simulation.scenarios import diagnoses, leader_of, others_than, outcome_of, put, put_many, run_scenario
+from tests.kit.simulation.join import join
+from tests.kit.simulation.scenarios import (
+    diagnoses,
+    leader_of,
+    others_than,
+    outcome_of,
+    put,
+    put_many,
+    run_scenario,
+    settle_follower,
+)
 from tests.replica import repair_scenes
 from tests.simulation import availability
 from tests.simulation.full_disks import ReservingCluster
@@ -223,5 +233,32 @@ def test_a_transfer_avoids_a_sick_successor(tmp_path):
         await asyncio.sleep(8.0)
         await leader.replica.transfer_leadership(0)
         assert leader.replica.leader_id == healthy.number
+
+    run_scenario(tmp_path, scene)
+
+
+def test_the_promotion_of_a_learner_waits_while_its_disk_is_too_full_for_a_voter(tmp_path):
+    async def scene(cluster):
+        leader = leader_of(cluster)
+        learner = await join(cluster, leader)
+        await settle_follower(cluster, learner)
+        ample, learner.disk.free = learner.disk.free, 8 * MIB
+        assert await leader.replica.would_stop_writes(learner.number)
+        assert diagnoses(leader) == {(learner.number, Cause.PROMOTION)}
+        learner.disk.free = ample
+        assert not await leader.replica.would_stop_writes(learner.number)
+        assert not diagnoses(leader)
+
+    run_scenario(tmp_path, scene, size=1)
+
+
+def test_a_sick_member_that_reaches_a_quorum_but_has_no_leader_names_its_fault(tmp_path):
+    async def scene(cluster):
+        sick = others_than(cluster, leader_of(cluster))[0]
+        sick.disk.lacks_inodes = True
+        (fault,) = await cluster.wait_for(sick.replica.stats.catch_up_delays, "a diagnosis")
+        sick.driver.step = lambda _message: None
+        await cluster.wait_for(lambda: not sick.replica.leader_id, "the loss of the leader")
+        assert sick.replica.why_not_ready().remedy == fault.remedy
 
     run_scenario(tmp_path, scene)

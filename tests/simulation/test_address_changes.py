@@ -9,15 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from dqlite_py.errors import DqliteError, PeerUrlExists
+from dqlite_py.errors import DiskFailed, DqliteError, NoLeader, PeerUrlExists
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.network.discovery import LOOKUP_URLS_FILE
+from dqlite_py.replica.network.discovery import LOOKUP_URLS_FILE, load_lookup_urls
 from dqlite_py.seams import replace_file
 from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.disk import no_space
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.network import SimStream
 
@@ -181,5 +183,53 @@ def test_the_url_of_a_stopped_member_is_not_given_to_another(tmp_path: Path) -> 
         with pytest.raises(PeerUrlExists):
             await heir.replica.update_member(heir.number, peer_urls=heir.urls)
         await cluster.converge()
+
+    in_cluster(0, tmp_path, scene)
+
+
+def test_a_member_knows_the_host_that_its_peers_dial_and_the_hosts_that_they_advertise(tmp_path: Path) -> None:
+    async def scene(cluster: MovingCluster) -> None:
+        await cluster.move({cluster.members[1]: "n5"})
+        await cluster.converge()
+        publisher = cluster.members[0].replica.peer_url_publisher
+        assert publisher.dialed_hosts() == ["n1"]
+        assert publisher.peer_hosts() == ["n3", "n5"]
+
+    in_cluster(0, tmp_path, scene)
+
+
+def test_a_member_without_an_address_reports_its_url_with_a_placeholder(tmp_path: Path) -> None:
+    async def scene(cluster: MovingCluster) -> None:
+        publisher = cluster.members[0].replica.peer_url_publisher
+        assert not publisher.unpublished_urls()
+        publisher.is_address_lost = True
+        assert publisher.unpublished_urls() == ["http://ADDRESS:2380"]
+
+    in_cluster(0, tmp_path, scene)
+
+
+def test_the_publication_of_client_urls_is_retried_unless_its_error_is_fatal(tmp_path: Path) -> None:
+    async def scene(cluster: MovingCluster) -> None:
+        publish = AsyncMock(side_effect=[NoLeader(), DiskFailed(path="/n1", detail="unreadable")])
+        with pytest.raises(DiskFailed):
+            await cluster.members[0].replica.peer_url_publisher.run(publish)
+        assert publish.await_count == 2
+
+    in_cluster(0, tmp_path, scene)
+
+
+def test_lookup_urls_are_stored_once_a_full_disk_has_space_again(tmp_path: Path) -> None:
+    async def scene(cluster: MovingCluster) -> None:
+        member = cluster.members[0]
+        await member.crash()
+        member.disk.unlink(f"{member.path}/{LOOKUP_URLS_FILE}")
+        member.disk.fault = lambda operation, path: (
+            no_space() if operation == "pwrite" and LOOKUP_URLS_FILE in path else None
+        )
+        await cluster.converge()
+        assert not load_lookup_urls(member.disk, member.path)
+        member.disk.fault = None
+        stored = await cluster.wait_for(lambda: load_lookup_urls(member.disk, member.path), "the stored URLs")
+        assert stored == {2: ("http://link-n2:2380",), 3: ("http://link-n3:2380",)}
 
     in_cluster(0, tmp_path, scene)
