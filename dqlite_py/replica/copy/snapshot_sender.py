@@ -272,7 +272,7 @@ class SnapshotSender:
             retention.snapshot_sent(to, use.index, taken_s)
             self._recipients.on_sent(to, taken_s, is_overtaken=use.index < self._storage.first_index() - 1)
             self._transport.send(message)
-        elif failure is not None:
+        elif failure is not None:  # pragma: no branch - Python 3.11 does not trace this frame after an abort
             self._on_transfer_failed(to, use, failure, taken_s)
         self._driver.report_snapshot(to, ok)
 
