@@ -166,6 +166,7 @@ class RestoredDisks:
                 if member.stopped_by is not None:
                     await self._see_to(member)
             await self._read(self._rng.choice(self._members()))
+            await asyncio.sleep(0.01)  # a sole voter serves reads without any virtual time passing
 
     async def _goes_on(self) -> bool:
         """Return whether writes succeed and no member stops for a while, reading meanwhile."""

@@ -20,6 +20,10 @@ def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: i
     assert did["reads"]
 
 
+def test_the_scenario_ends_if_a_sole_voter_serves_reads_before_it_accepts_writes(tmp_path: Path) -> None:
+    assert restored_disks.run(2027052, tmp_path)["removed"] == 2
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1000, 1040))
 @pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
