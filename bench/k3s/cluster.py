@@ -29,7 +29,9 @@ from harness.systemd.k3s import (
     CONFIG,
     INSTALLER,
     K3S_DATA,
+    MANIFESTS,
     SETTINGS_WITHOUT_AGENT,
+    add_manifests,
     install_k3s,
     k3s_program,
     prepare_k3s,
@@ -64,6 +66,7 @@ class K3sCluster:
         for machine in self.machines:
             machine.boot()
             (machine.path / "local/k3s").symlink_to("/srv/k3s/program")
+            add_manifests(machine)
             (self._install_embedded if self.datastore == ETCD else self._install_ours)(machine)
             wait_for_k3s(machine)
 
@@ -204,7 +207,8 @@ def installed_disks(
 
 def _fingerprint(datastore: str) -> str:
     """Return a digest of the programs that make an installation, so that an outdated one is never reused."""
-    digest = hashlib.sha256(f"{k3s_program(build=True)} {sys.version} {SETTINGS_WITHOUT_AGENT} {INODES}".encode())
+    inputs = f"{k3s_program(build=True)} {sys.version} {SETTINGS_WITHOUT_AGENT} {MANIFESTS} {INODES}"
+    digest = hashlib.sha256(inputs.encode())
     if datastore != ETCD:
         for path in sorted(_package(datastore).rglob("*.py")):
             digest.update(path.read_bytes())

@@ -24,6 +24,8 @@ SERVER_TAGS = f"{K3S_TAGS},no_btrfs,no_stage"
 CALL_TIMEOUT_S = 30
 START_TIMEOUT_S = 300.0
 INSTALLER = "/var/tmp/k3s-install.sh"
+# This build bundles no manifests. These have the roles of k3s's own controllers, and the others need images.
+MANIFESTS = ("ccm.yaml", "rolebindings.yaml")
 SETTINGS_WITHOUT_AGENT = """\
 disable-agent: true
 flannel-backend: none
@@ -62,6 +64,14 @@ def prepare_k3s(machine: SystemdMachine, settings: str) -> None:
         drop_in.parent.mkdir(exist_ok=True)
         drop_in.write_text("[Service]\nExecStartPre=\n")
     machine.check_output(f"ip route replace default via {GATEWAY}")  # k3s needs one
+
+
+def add_manifests(machine: SystemdMachine) -> None:
+    """Provide the roles of k3s's own controllers. Without them, k3s exits after 15 minutes."""
+    directory = machine.path / K3S_DATA / "manifests"
+    directory.mkdir(parents=True)
+    for name in MANIFESTS:
+        shutil.copy(k3s_source() / "manifests" / name, directory)
 
 
 def install_k3s(machine: SystemdMachine) -> None:

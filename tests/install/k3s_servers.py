@@ -21,7 +21,7 @@ from harness.systemd.k3s import (
     K3S_DATA,
     SETTINGS_WITHOUT_AGENT,
     START_TIMEOUT_S,
-    k3s_source,
+    add_manifests,
     prepare_k3s,
     wait_for_k3s,
 )
@@ -52,8 +52,6 @@ kubelet-arg:
   - oom-score-adj=1000
   - volume-plugin-dir=/run/volume-plugins
 """
-# This build bundles no manifests. These have the roles of k3s's own controllers, and the others need images.
-MANIFESTS = ("ccm.yaml", "rolebindings.yaml")
 
 
 def without_download(command: str) -> str:
@@ -74,9 +72,7 @@ def copy_k3s(machine: SystemdMachine, program: Path, settings: str = "", *, regi
     prepare_k3s(machine, (SETTINGS if registers_node else SETTINGS_WITHOUT_AGENT) + settings)
     if registers_node:
         (machine.path / "etc/rancher/resolv.conf").write_text(f"nameserver {GATEWAY}\n")
-        (machine.path / K3S_DATA / "manifests").mkdir(parents=True)
-        for name in MANIFESTS:
-            shutil.copy(k3s_source() / "manifests" / name, machine.path / K3S_DATA / "manifests")
+        add_manifests(machine)
         install_containerd(machine)
 
 
