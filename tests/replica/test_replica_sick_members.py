@@ -101,6 +101,44 @@ def test_a_long_election_timeout_tolerates_longer_waits_for_the_cpu(tmp_path, ga
     availability.run(1, tmp_path, scene, shape="3", limits=replace(availability.LIMITS, election_ticks=50))
 
 
+async def fill_the_leaders_wal(scenario):
+    """Return the leader when its log is idle, and all writes wait for its checkpoint."""
+    await asyncio.sleep(3.0)
+    leader = leader_of(scenario.world)
+    leader.process.sync_s = 0.2  # this does not count as slow
+    await scenario.clients.put_through(leader, b"a-large", random.Random(0).randbytes(MIB))
+    await scenario.world.wait_for(lambda: leader.log.last_index() == leader.replica.applied_index, "an idle log")
+    assert leader.replica.do_writes_wait_for_checkpoint()
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("fault", "severity", "power_cut_after_s"),
+    [("stalled-disk", 0, None), ("stalled-disk", 0, 6.0), ("slow-disk", 1.0, None), ("slow-disk", 3.0, None)],
+)
+def test_a_leader_hands_over_if_its_disk_fails_while_writes_wait_for_a_checkpoint(
+    tmp_path, fault, severity, power_cut_after_s
+):
+    async def scene(scenario):
+        world, sick = scenario.world, await fill_the_leaders_wal(scenario)
+        sickness = asyncio.create_task(Sickness(world, sick, fault, severity, power_cut_after_s).run(20.0))
+        await world.wait_for(lambda: world.leader not in (None, sick), "another leader", availability.BOUND_S)
+        await scenario.clients.put_through(leader_of(world), b"a-small", b"v")
+        await sickness
+
+    availability.run(1, tmp_path, scene, shape="3")
+
+
+def test_a_leader_with_a_healthy_disk_stays_while_writes_wait_for_a_checkpoint(tmp_path):
+    async def scene(scenario):
+        leader = await fill_the_leaders_wal(scenario)
+        await asyncio.sleep(10.0)
+        assert leader_of(scenario.world) is leader
+        assert not leader.warnings
+
+    availability.run(1, tmp_path, scene, shape="3")
+
+
 def test_a_frozen_peer_is_not_blamed_on_certificates(tmp_path):
     async def scene(scenario):
         world, leader = scenario.world, leader_of(scenario.world)

@@ -452,6 +452,12 @@ class RaftDriver:
         self.broadcast_commit()
 
     # --- the log ----------------------------------------------------------------------------
+    def probe_disk(self) -> None:
+        """If the log is idle, store the same term and vote again, so that ``write_times`` gets a sample."""
+        if not (self._writing or self._appends or self._stopped):
+            known = self._hard_state
+            self._submit([], [AppendBatch(hard_state=HardState(known.term, known.vote, 0))])  # keeps the commit index
+
     def _write(self) -> None:
         if self._writing or not self._appends:
             return

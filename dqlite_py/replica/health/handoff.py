@@ -22,6 +22,7 @@ _MIN_PAUSE_S: Final = 3.0  # between two attempts; shorter than the request time
 _MAX_PAUSE_S: Final = 600.0
 _TRANSFER_S: Final = 0.3  # writes wait during a transfer
 _HICCUP_S: Final = 1.5  # a shorter sync is not worth the transactions that a transfer aborts
+_PROBE_AFTER_S: Final = 0.5  # of full WALs; most checkpoints end sooner
 _STALL_S: Final = 4.0  # after a sync of this length, even a sick server is a better leader
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
 _SPACE_TIMEOUTS: Final = 4  # election timeouts; disks often fill together, and the others' reports are older
@@ -51,6 +52,7 @@ class SickLeaderHandoff:
         self._tried_s = -math.inf  # when the last attempt ended
         self._pause_s = _MIN_PAUSE_S
         self._alone_full_s = math.inf  # since when this disk has been full while another server was healthy
+        self._wals_full_s = math.inf  # since when this leader's writes have waited for a checkpoint
         self._led_term = 0  # the term in which this member led at the previous tick, or 0
 
     def transfer_if_sick(self) -> None:
@@ -64,6 +66,7 @@ class SickLeaderHandoff:
             self._alone_full_s = min(self._alone_full_s, self._env.clock.now_s())
         else:
             self._alone_full_s = math.inf
+        self._probe_disk_if_writes_wait()
         if not self._led_term or raft.lead_transferee:
             return
         if (waited_s := self._env.clock.now_s() - self._tried_s) < _MIN_PAUSE_S:
@@ -77,6 +80,16 @@ class SickLeaderHandoff:
             if reasons and (healthy := self._healthy_voters() & self._servers()) and self._others_have_quorum():
                 self._pause_s = min(_MAX_PAUSE_S, 2 * (self._pause_s if waited_s < 2 * _MAX_PAUSE_S else _MIN_PAUSE_S))
                 self._begin(reasons[0], healthy)
+
+    def _probe_disk_if_writes_wait(self) -> None:
+        """Only log writes reveal a slow disk, and clients cause none while they wait for a checkpoint."""
+        if not self._led_term or self._databases.wal_capacity.is_set() or self._checkpointer.lacks_space:
+            self._wals_full_s = math.inf
+            return
+        now_s = self._env.clock.now_s()
+        self._wals_full_s = min(self._wals_full_s, now_s)
+        if now_s - self._wals_full_s >= _PROBE_AFTER_S and self._servers():
+            self._driver.probe_disk()
 
     def _is_unfit(self, cause: Cause) -> bool:
         if cause is not Cause.NO_SPACE:
