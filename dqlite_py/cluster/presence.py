@@ -74,6 +74,7 @@ class Presence:
     is_dismissed: bool = False  # it has stopped for good
     last_write: LogPosition = field(default_factory=LogPosition)  # set only by a dismissed member
     last_write_crc: int | None = None  # of that entry's data, unless it is compacted
+    has_only_copied_writes: bool = False  # a dismissed clone wrote nothing after leaving the address of its twin
     lacks_askers_write: bool = False  # set only in the response to a dismissed member of the same cluster
 
     @property

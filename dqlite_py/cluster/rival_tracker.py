@@ -184,7 +184,7 @@ class RivalTracker:
         twin = self.successor if self.successor and relation(own, self.successor) is Relation.TWIN else None
         is_fresh = twin and self._earlier_urls <= {*twin.peer_urls, *twin.lookup_urls} and own.has_moved
         if is_fresh and last_write <= self._first_log_end:
-            last_write = LogPosition()  # all its writes are from the machine of its original
+            own = replace(own, has_only_copied_writes=True)
         urls = dict.fromkeys([*around.urls_of(own.member_ids), *self.lineage.urls, *around.virtual_urls])
         record = Dismissal(replace(own, is_dismissed=True, last_write=last_write, last_write_crc=crc), tuple(urls))
         return record.after_meeting(filter(None, [self.successor]))

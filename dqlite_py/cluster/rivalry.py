@@ -138,6 +138,8 @@ def may_lack_writes(running: Presence, dismissed: Presence) -> bool:
     kind = relation(running, dismissed)
     if kind is Relation.NONE or dismissed.last_write == LogPosition():
         return False
+    if dismissed.has_only_copied_writes:  # the original has them, unless it has returned to an older disk image
+        return running.lacks_askers_write
     if kind is Relation.PREDECESSOR and (branch := running.lineage.branch_from(dismissed.cluster_id)):
         is_clone = dismissed.is_sole_voter or dismissed.member_id == branch.member_id  # its log cannot be compared
         return is_clone or dismissed.last_write > (branch.term, branch.log_index)

@@ -18,7 +18,7 @@ def test_no_sequence_of_operators_actions_breaks_a_rule(seed: int) -> None:
     assert set(done) == {*ACTIONS, *K3S_ACTIONS}
 
 
-@pytest.mark.parametrize("number", [11406, 11972, 12832, 33044, 36720, 77969, 85714])
+@pytest.mark.parametrize("number", [11406, 11972, 12832, 33044, 36720, 77969, 85714, 2027144])
 def test_the_sequences_that_have_found_defects_pass(number: int) -> None:
     assert broken_rule(number, ACTIONS) == ""
 
