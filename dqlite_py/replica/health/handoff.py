@@ -66,7 +66,10 @@ class SickLeaderHandoff:
             self._alone_full_s = min(self._alone_full_s, self._env.clock.now_s())
         else:
             self._alone_full_s = math.inf
-        self._probe_disk_if_writes_wait()
+        if self._led_term and not self._databases.wal_capacity.is_set() and not self._checkpointer.lacks_space:
+            self._probe_disk_after_delay()
+        else:
+            self._wals_full_s = math.inf
         if not self._led_term or raft.lead_transferee:
             return
         if (waited_s := self._env.clock.now_s() - self._tried_s) < _MIN_PAUSE_S:
@@ -81,11 +84,8 @@ class SickLeaderHandoff:
                 self._pause_s = min(_MAX_PAUSE_S, 2 * (self._pause_s if waited_s < 2 * _MAX_PAUSE_S else _MIN_PAUSE_S))
                 self._begin(reasons[0], healthy)
 
-    def _probe_disk_if_writes_wait(self) -> None:
+    def _probe_disk_after_delay(self) -> None:
         """Only log writes reveal a slow disk, and clients cause none while they wait for a checkpoint."""
-        if not self._led_term or self._databases.wal_capacity.is_set() or self._checkpointer.lacks_space:
-            self._wals_full_s = math.inf
-            return
         now_s = self._env.clock.now_s()
         self._wals_full_s = min(self._wals_full_s, now_s)
         if now_s - self._wals_full_s >= _PROBE_AFTER_S and self._servers():
