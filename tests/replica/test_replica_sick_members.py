@@ -101,6 +101,28 @@ def test_a_long_election_timeout_tolerates_longer_waits_for_the_cpu(tmp_path, ga
     availability.run(1, tmp_path, scene, shape="3", limits=replace(availability.LIMITS, election_ticks=50))
 
 
+def test_a_sick_leader_that_is_deposed_before_its_transfer_begins_does_not_disturb_the_election(tmp_path, monkeypatch):
+    async def scene(scenario):
+        await asyncio.sleep(3.0)
+        world, sick = scenario.world, leader_of(scenario.world)
+        offer, offers, transfers = sick.parts.membership.offer_leadership, [], []
+
+        async def offer_too_late(servers):
+            sick.raw.step_down()
+            with monkeypatch.context() as patch:
+                patch.setattr(type(sick.raw), "transfer_leader", lambda _, target: transfers.append(target))
+                await offer(servers)
+            offers.append(servers)
+
+        sick.parts.membership.offer_leadership = offer_too_late
+        await Sickness(world, sick, "no-inodes", 0).run(20.0)
+        assert offers
+        assert not transfers
+        assert leader_of(world) is not sick
+
+    availability.run(1, tmp_path, scene, shape="3")
+
+
 async def fill_the_leaders_wal(scenario):
     """Return the leader when its log is idle, and all writes wait for its checkpoint."""
     await asyncio.sleep(3.0)
