@@ -49,6 +49,7 @@ from bench.call_budget import find_rises, load_budget, record_budget
 from bench.calls import REPETITIONS, call_report, traced_cluster
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
+from bench.k3s import idle as k3s_idle
 from bench.k3s import matrix as k3s_matrix
 from bench.k3s import release as k3s_release
 from bench.k3s import report as k3s_report
@@ -318,6 +319,7 @@ def measure_k3s(
     try:
         if "costs" in disks:
             k3s_rounds.measure(plan, disks["costs"], results, save)
+            k3s_idle.measure(plan, disks["costs"], results, save)
         if "faults" in disks:
             k3s_matrix.measure(faults, disks["faults"], directory / f"{stem}-logs", results, save)
         if "release" in disks:
@@ -572,7 +574,7 @@ def add_k3s_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
         ("--slow-rounds", non_negative_integer, "rounds on the slow disk"),
         ("--sync-ms", positive_number, "delay of each sync on the slow disk"),
         ("--compaction-seconds", positive_integer, "the API servers' compaction interval"),
-        ("--idle-intervals", positive_integer, "length of the idle period, in compaction intervals"),
+        ("--idle-intervals", positive_integer, "length of each round's idle period, in compaction intervals"),
         ("--seconds", positive_number, "duration of each load on each server"),
         ("--fault-seconds", positive_number, "duration of each fault"),
         ("--recovery-seconds", positive_number, "time that the writers continue after all servers have recovered"),

@@ -82,11 +82,11 @@ def ratio_to_peer(ours: Sequence[float | None], peers: Sequence[float | None]) -
     return median(ratios) if ratios else None
 
 
-def spread(numbers: Sequence[float], digits: int) -> str:
-    """Return the median, and the range if there are several numbers."""
+def spread(numbers: Sequence[float], digits: int, average: Callable[[Sequence[float]], float] = median) -> str:
+    """Return the average, and the range if there are several numbers."""
     if not numbers:
         return "-"
-    low, middle, high = (f"{pick(numbers):,.{digits}f}" for pick in (min, median, max))
+    low, middle, high = (f"{pick(numbers):,.{digits}f}" for pick in (min, average, max))
     return f"{middle} ({low} to {high})" if len(numbers) > 1 else middle
 
 

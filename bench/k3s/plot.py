@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any, Final
 
 from bench.k3s.report import IDLE, OUTAGES, RATES, TITLES, Metric, count_rounds, ratios, rounds_of, values
@@ -37,7 +36,7 @@ def write_plot(results: Result, path: Path) -> str:
         for axis, metric in zip(part.subplots(1, len(metrics)), metrics, strict=True):
             _draw(axis, rounds, metric)
     note = (
-        "Medians and ranges. Three servers without agents on one host, with default election timeouts"
+        "Medians (means for disk writes) and ranges. Three servers without agents on one host, with default timeouts"
         f" and a compaction every {results['plan']['compaction_seconds']} s."
     )
     figure.supxlabel(f"\n{note}", fontsize=9, color=GREY)
@@ -51,7 +50,7 @@ def _draw(axis: Any, rounds: Sequence[Result], metric: Metric) -> None:
         if not found:
             axis.text(0, position, " not measured", va="center", color=GREY)
             continue
-        middle = median(found)
+        middle = metric.average(found)
         whiskers = [[middle - min(found)], [max(found) - middle]] if len(found) > 1 else None
         bars = axis.barh(position, middle, xerr=whiskers, color=COLOURS[datastore], capsize=3, error_kw={"lw": 1})
         axis.bar_label(bars, [f"{middle:,.{metric.digits}f}"], padding=4)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from statistics import mean, median
 from typing import Final, NamedTuple
 
 from bench.k3s.cluster import ETCD, OURS, RELEASED
@@ -15,13 +16,14 @@ class Metric(NamedTuple):
     title: str
     unit: str
     digits: int
+    average: Callable[[Sequence[float]], float] = median
 
 
 TITLES: Final = {OURS: "k3s on dqlite_py", ETCD: "k3s with embedded etcd"}
 IDLE: Final = (
     Metric("cpu_percent", "Idle CPU time", "% of a core", 1),
     Metric("memory_mb", "Idle memory", "MB", 0),
-    Metric("disk_gb_per_day", "Idle disk writes", "GB/day", 2),
+    Metric("disk_gb_per_day", "Idle disk writes", "GB/day", 2, mean),  # a median would omit rare large writes
     Metric("network_kb_per_s", "Idle network traffic", "kB/s", 1),
 )
 RATES: Final = (Metric("creates_1", "1 writer", "creates/s", 0), Metric("creates_16", "16 writers", "creates/s", 0))
@@ -38,11 +40,11 @@ DETAILS: Final = (
     Metric("k3s_memory_mb", "Idle memory of the k3s process", "MB", 0),
     *CREATE_COSTS,
     Metric("compactions", "Compactions in the idle period", "count", 0),
-    Metric("others_percent", "CPU use outside the machines in the idle period", "% of the host", 0),
+    Metric("others_percent", "CPU use outside this cluster in the idle period", "% of the host", 0),
 )
 LEGEND: Final = (
     "Idle costs are per machine, for k3s and its datastore together. A cell has the median of the rounds, and their"
-    " range in parentheses. Ratios are taken within each round."
+    " range in parentheses. Disk writes have the mean instead. Ratios are taken within each round."
 )
 FAULT_LEGEND: Final = (
     "A pause is the longest time between two creates on one server, in seconds, during the fault and the recovery."
@@ -66,13 +68,13 @@ def ratios(rounds: Sequence[Result], key: str, baseline: str = ETCD) -> list[flo
 def table(rounds: Sequence[Result], metrics: Sequence[Metric], titles: Mapping[str, str] = TITLES) -> list[str]:
     _, baseline = titles
     lines = [f"| | {' | '.join(titles.values())} | Ratio |", "|---|---:|---:|---:|"]
-    for key, title, unit, digits in metrics:
+    for key, title, unit, digits, average in metrics:
         cells = [f"{title}, {unit}"]
         for datastore in titles:
             found = values(rounds, datastore, key)
             note = f", in {len(found)} of {len(rounds)} rounds" if len(found) < len(rounds) else ""
-            cells.append(spread(found, digits) + note if found else "not measured")
-        lines.append(f"| {' | '.join(cells)} | {spread(ratios(rounds, key, baseline), 2)} |")
+            cells.append(spread(found, digits, average) + note if found else "not measured")
+        lines.append(f"| {' | '.join(cells)} | {spread(ratios(rounds, key, baseline), 2, average)} |")
     return lines
 
 

@@ -1,4 +1,4 @@
-"""The measurements of a round, and the order of the rounds."""
+"""The loads and outages of a round, and the order of the rounds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from dqlite_py.version import PRODUCT_VERSION
 from harness.cgroups import NoCgroup
 from harness.faults.injection import NotInjected
 from harness.preload import NoCompiler
-from harness.processes import eventually
 from harness.released import NotInClone
 from harness.systemd.k3s import k3s_source
 from harness.systemd.machine import SystemdMachine
@@ -40,7 +39,6 @@ FAILURES: Final = (
 )
 WRITERS: Final = (1, 16)
 SETTLE_S: Final = 30.0  # after a boot, the controllers wait 15 s for their old leases, and then fill their caches
-MEMORY_SAMPLES: Final = 24
 FAILOVER_S: Final = 20.0  # long enough to include a restart of k3s that has lost its controllers' leases
 OUTAGE_TIMEOUT_S: Final = 90.0  # above the API server's own limit, so that no retry hides a waiting request
 
@@ -94,19 +92,12 @@ def measure(plan: Plan, disks: Mapping[str, Path], results: Result, on_progress:
 
 
 def measure_round(cluster: K3sCluster, plan: Plan, sync_ms: float) -> Iterator[Sample]:
-    """Boot a cluster, and yield its measurements. A round on a slow disk has no idle period."""
+    """Boot a cluster, and yield its measurements."""
     launcher = slow_sync_launcher(sync_ms) if sync_ms else []
     started_s = time.monotonic()
     cluster.boot(plan.compaction_seconds, launcher)
     yield {"power_cut_s": time.monotonic() - started_s}
-    _, compacted = cluster.last_compaction()
     time.sleep(SETTLE_S)
-    if not sync_ms:
-        # The first compaction removes the history of the installation and the boot, so it is not typical.
-        timeout_s = 3 * plan.compaction_seconds + SETTLE_S
-        eventually(lambda: cluster.last_compaction()[1] > compacted, "the first compaction", timeout_s, poll_s=3.0)
-        time.sleep(plan.compaction_seconds / 10)
-        yield without_restarts(cluster, partial(measure_idle, cluster, plan.idle_s))
     for writers in WRITERS:
         yield without_restarts(cluster, partial(measure_creates, cluster, writers, plan.seconds, sync_ms))
     yield measure_failover(cluster)
@@ -119,21 +110,6 @@ def without_restarts(cluster: K3sCluster, measurement: Callable[[], Sample]) -> 
     if cluster.invocations() != invocations:
         raise CannotMeasure("k3s or its datastore restarted during a measurement")
     return sample
-
-
-def measure_idle(cluster: K3sCluster, seconds: float) -> Sample:
-    """Return the costs of an idle machine. Raises CannotMeasure unless the period includes a compaction."""
-    first, _ = cluster.last_compaction()
-    before, memory = usage.read_counters(cluster.machines), []
-    for _ in range(MEMORY_SAMPLES):
-        time.sleep(seconds / MEMORY_SAMPLES)
-        memory.append(usage.memory(cluster.machines))
-    after = usage.read_counters(cluster.machines)
-    last, revision = cluster.last_compaction()
-    if last == first or not cluster.is_compacted(revision):
-        raise CannotMeasure("the idle period included no compaction")
-    means = {key: mean(sample[key] for sample in memory) for key in memory[0]}
-    return usage.rates(before, after, len(cluster.machines)) | means | {"compactions": last - first}
 
 
 def measure_creates(cluster: K3sCluster, writers: int, seconds: float, sync_ms: float) -> Sample:

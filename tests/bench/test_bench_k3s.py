@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from bench import __main__ as command
 from bench.failures import CannotMeasure
-from bench.k3s import client, report, rounds, usage
+from bench.k3s import client, idle, report, rounds, usage
 from bench.k3s.plot import write_plot
 from tests.kit.requirements import require_module
 
@@ -79,9 +80,16 @@ def test_an_idle_period_needs_a_compaction_that_took_effect(
     last: tuple[int, int], is_compacted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(usage, "memory", lambda _: {})
-    cluster = SimpleNamespace(machines=[], last_compaction=[last, (2, 500)].pop, is_compacted=lambda _: is_compacted)
+    cluster = Mock(machines=[], last_compaction=[last, (2, 500)].pop, is_compacted=lambda _: is_compacted)
     with pytest.raises(CannotMeasure, match="no compaction"):
-        rounds.measure_idle(cluster, 0)
+        idle.measure_period([cluster], 0)
+
+
+def test_a_restart_discards_the_idle_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "memory", lambda _: {})
+    cluster = Mock(machines=[], last_compaction=[(3, 600), (2, 500)].pop, invocations=["second", "first"].pop)
+    with pytest.raises(CannotMeasure, match="restarted"):
+        idle.measure_period([cluster], 0)
 
 
 def test_a_restart_discards_the_measurement() -> None:
@@ -139,6 +147,9 @@ def switched_off(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr(command, "write_plot", lambda *_: "")
     monkeypatch.setattr(rounds, "k3s_source", lambda: Path("k3s@v1"))
     monkeypatch.setattr(rounds, "copy_of_cluster", cluster)
+    monkeypatch.setattr(idle, "copy_of_cluster", lambda name, _: nullcontext(name))
+    monkeypatch.setattr(idle, "boot_and_settle", lambda *_: None)
+    monkeypatch.setattr(idle, "measure_period", lambda *_: {})
     return names
 
 
@@ -157,6 +168,20 @@ def test_rounds_alternate_and_continue_after_a_failure(
     assert "a compaction every 45 s" in text
     assert "| Recovery from a power cut, seconds | 17 | 17 | 1.00 |" in text.partition("Slow disk with 7 ms")[2]
     assert "- round 1, dqlite: CannotMeasure: no leader" in text
+
+
+@pytest.mark.usefixtures("switched_off")
+def test_a_rare_large_write_counts_and_a_failure_keeps_the_earlier_idle_periods(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    periods = [{"dqlite": {"disk_gb_per_day": ours}, "etcd": {"disk_gb_per_day": 5}} for ours in (1, 4, 1)]
+    monkeypatch.setattr(rounds, "measure_round", lambda *_: ())
+    monkeypatch.setattr(idle, "measure_period", Mock(side_effect=[*periods, CannotMeasure("no leader")]))
+    assert run(tmp_path, "--rounds=4") == 1
+    text = capsys.readouterr().out
+    assert "| Idle disk writes, GB/day | 2.00 (1.00 to 4.00), in 3 of 4 rounds |" in text
+    assert "| 0.40 (0.20 to 0.80) |" in text
+    assert "- idle costs: CannotMeasure: no leader" in text
 
 
 def test_each_measurement_is_saved_at_once_and_an_interrupt_stops_the_machines(
