@@ -105,6 +105,7 @@ class Reset(Nemesis):
         time.sleep(self.random.uniform(*BEHIND_S))
         for node in others:
             node.kill()
+        self.cluster.stop_idle_replica()  # its newer log would make the survivor refuse the reset
         self._survivor: NodeProcess | None = survivor
         return {"survivor": survivor.name, "gone": names(others)}
 

@@ -272,13 +272,17 @@ class Cluster:
         with self._lock:
             self._nodes[node.name] = node
 
+    def stop_idle_replica(self) -> None:
+        """Kill the idle replica, if there is one. It may have stopped already because the voters lost writes."""
+        if self.idle_replica is not None:
+            self.idle_replica.retire()
+
     def restart_from(self, founder: NodeProcess) -> None:
         """Start ``founder`` as a cluster of its own, then erase all others and let them join.
 
         Only the idle replica may be running. Returns when all serve. Raises NotReady.
         """
-        if self.idle_replica is not None:
-            self.idle_replica.retire()  # it may have stopped because the voters lost writes
+        self.stop_idle_replica()
         others = [node for node in self.everyone if node is not founder]
         founder.start(wait=False)
         founder.wait_serving()
