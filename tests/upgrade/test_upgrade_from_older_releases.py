@@ -173,6 +173,7 @@ def test_a_member_that_is_upgraded_alone_is_refused_and_can_go_back(commit: str,
     with Cluster(released_server(commit), options=QUICK) as cluster:
         old, _, early = cluster.start().members
         write_everything(old)
+        read_everything(early)  # the last write disables authentication, which `status` relies on
         assert early.terminate() == 0
         runs_as(cluster, early, CURRENT_SERVER)
         early.start(wait=False)
