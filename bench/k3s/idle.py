@@ -76,7 +76,7 @@ def measure_period(clusters: Sequence[K3sCluster], seconds: float) -> dict[str, 
 
 
 class Meter:
-    """Measures one cluster from its own creation on."""
+    """Measures the costs of one cluster. The period begins when the meter is created."""
 
     def __init__(self, cluster: K3sCluster) -> None:
         self._cluster = cluster
