@@ -297,3 +297,25 @@ def test_the_version_of_a_read_is_never_ahead_of_what_it_saw(tmp_path: Path) -> 
         assert all(found >= counts[version] for version, found in seen)
 
     run_scenario(tmp_path, scene)
+
+
+def test_a_database_created_while_a_checkpoint_drains_writes_is_paused_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await cluster.settle()
+        leader, is_drained = leader_of(cluster), asyncio.Event()
+        checkpointer = leader.parts.checkpointer
+        monkeypatch.setattr(checkpointer, "drain_database", lambda _hosted: is_drained.wait())
+        async with checkpointer.exclusive():
+            checkpoint = asyncio.ensure_future(checkpointer.checkpoint(drained=True))
+            await leader.replica.databases.create("app")
+            writing = asyncio.ensure_future(write(leader, "app", MAKE))
+            await asyncio.sleep(1.0)
+            assert not writing.done()
+            is_drained.set()
+            await checkpoint
+        await writing
+        assert await rows(leader, "app") == []
+
+    run_scenario(tmp_path, scene)

@@ -209,3 +209,14 @@ def test_a_member_stops_if_it_cannot_roll_back_a_transaction(tmp_path: Path, mon
         assert await rows(member, "app") == []
 
     run_scenario(tmp_path, scene, size=1)
+
+
+def test_a_member_stops_if_an_inline_read_meets_a_failing_disk(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member, error = leader_of(cluster), DiskFailed(path="main.db", detail="unreadable")
+        with pytest.raises(DiskFailed):
+            member.replica.read_inline(Mock(side_effect=error))
+        assert await cluster.wait_for(lambda: member.stopped_by, "a stop") is error
+        await member.crash()
+
+    run_scenario(tmp_path, scene, size=1)
