@@ -74,6 +74,9 @@ class EtcdClient:
 
     With ``login``, the client fetches a token when the server demands authentication, and then
     repeats the request. This is safe because the refused request had no effect.
+
+    With ``transparent_retries``, gRPC repeats a request that no server has received, as other
+    clients do by default. Otherwise a request that starts while a GOAWAY arrives can fail.
     """
 
     def __init__(
@@ -83,11 +86,13 @@ class EtcdClient:
         login: Login | None = None,
         *,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
+        transparent_retries: bool = False,
     ) -> None:
         self.address = address
         # gRPC uses the minimum backoff as the timeout of a connection attempt.
         timeout = {"grpc.min_reconnect_backoff_ms": int(connect_timeout_s * 1000)}
-        options = list((dict(CHANNEL_OPTIONS) | timeout).items())
+        retries = {"grpc.enable_retries": int(transparent_retries)}
+        options = list((dict(CHANNEL_OPTIONS) | timeout | retries).items())
         self._channel = (
             grpc.insecure_channel(address, options=options)
             if credentials is None

@@ -75,7 +75,7 @@ class RunningProxy:
 
     def client(self) -> EtcdClient:
         files = [(self.machine.certs / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt")]
-        return EtcdClient(f"127.0.0.1:{self.port}", grpc.ssl_channel_credentials(*files))
+        return EtcdClient(f"127.0.0.1:{self.port}", grpc.ssl_channel_credentials(*files), transparent_retries=True)
 
 
 def sockets_of(pid: int) -> set[str]:
