@@ -29,6 +29,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--processes", type=int, choices=range(1, MAX_PROCESSES + 1), default=PROCESSES)
     parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
+    parser.add_argument("--passed", type=Path, metavar="FILE", help="skip the files in this list; update it on failure")
     parser.add_argument("paths", nargs="*", type=Path, metavar="PATH", help="run only these files and directories")
     long = parser.add_argument_group("long tests", "tests/run/sampling.py describes how they are selected")
     long.add_argument("--long", action="store_true", help="run them too; --record then records only them")
@@ -96,7 +97,10 @@ def main() -> int:
         if not changed:
             print("No file differs from main, so only the smoke tests run.")
         print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
-    files = files_below(arguments.paths or [ROOT / "tests"])
+    passed = set(arguments.passed.read_text().split()) if arguments.passed and arguments.passed.exists() else set()
+    files = [file for file in files_below(arguments.paths or [ROOT / "tests"]) if file not in passed]
+    if passed:
+        print(f"An earlier run has passed {len(passed)} test files.")
     costs, chosen = durations.load(), levels_by_file(files, level, selection)
     long = ["long"] * arguments.long
     expected_s = {file: durations.expected_s(costs, file, [*levels, *long]) for file, levels in chosen.items()}
@@ -113,6 +117,8 @@ def main() -> int:
     print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
     tested = {event.file for event in result.events if event.outcome == "passed"}
     if not result.is_success or not tested:
+        if arguments.passed:
+            arguments.passed.write_text("\n".join(sorted(passed | result.passed_files)))
         print("The test run failed.")
         return 1
     if untested := changes.untested(ROOT, changed, tested):

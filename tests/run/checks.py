@@ -38,10 +38,14 @@ _FROM_IMPORT: Final = re.compile(r"^\s*from (tests[\w.]*) import (\([^)]*|.*)", 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A command. Its result outlasts a change to Markdown files unless ``reads_markdown`` is set."""
+    """A command. Its result outlasts a change to Markdown files unless ``reads_markdown`` is set.
+
+    If ``lists_passed_files`` is set, the command accepts the runner's option ``--passed``.
+    """
 
     command: Sequence[str]
     reads_markdown: bool = True
+    lists_passed_files: bool = False
 
 
 Checks = Mapping[str, Check]
@@ -102,7 +106,8 @@ def _tests(root: Path, variables: Sequence[str], options: Sequence[str], process
     checks = {}
     for group, files in _files_by_group(root).items():
         limit = [f"--processes={processes[group]}"] if group in processes else []
-        checks[group] = Check(("env", *variables, *RUNNER, *options, *limit, *files), group in MARKDOWN_GROUPS)
+        command = ("env", *variables, *RUNNER, *options, *limit, *files)
+        checks[group] = Check(command, reads_markdown=group in MARKDOWN_GROUPS, lists_passed_files=True)
     return checks
 
 

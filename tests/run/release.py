@@ -1,7 +1,8 @@
 """Run the checks that a release must pass, and print one table of the results.
 
 The results are saved after each check. A later run on the same sources skips the checks that have
-passed, so it resumes an interrupted run and repeats the failures.
+passed, so it resumes an interrupted run and repeats the failures. Of a failed group of tests, it
+repeats only the files that have not passed.
 """
 
 from __future__ import annotations
@@ -71,17 +72,23 @@ class CheckRun:
         return result is not None and result.exit_code == 0
 
     def execute(self, name: str) -> None:
-        """Run one check and save its result. An interrupted check has no result."""
+        """Run one check and save its result. An interrupted check has no result.
+
+        The log and the duration of a resumed group of tests include its earlier attempts.
+        """
         log, saved = self._file_of(name, ".log"), self._root / self._file_of(name, ".json")
+        passed = self._file_of(name, f".{self._sources_of(name)[:16]}.passed")
+        command = [*self._checks[name].command, *[f"--passed={passed}"] * self._checks[name].lists_passed_files]
+        is_resumed, earlier = (self._root / passed).exists(), self.result(name)
         saved.unlink(missing_ok=True)
         print(f"{time.strftime('%H:%M:%S')} Running {name}; its output goes to {log}.", flush=True)
         # These directories hold the programs that .ci/tools installs.
         environment = {**os.environ, "PATH": f"{os.environ['PATH']}:/usr/sbin:{self._root}/build/tools"}
-        started_s = time.monotonic()
-        with (self._root / log).open("w") as output:
-            print("$", shlex.join(self._checks[name].command), file=output, flush=True)
+        started_s = time.monotonic() - (earlier.duration_s if earlier and is_resumed else 0.0)
+        with (self._root / log).open("a" if is_resumed else "w") as output:
+            print("$", shlex.join(command), file=output, flush=True)
             process = subprocess.Popen(
-                self._checks[name].command,
+                command,
                 cwd=self._root,
                 env=environment,
                 stdin=subprocess.DEVNULL,

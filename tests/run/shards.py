@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from tests.run.events import END_SUFFIX, Event
+from tests.run.events import END_SUFFIX, STOP_FILE, Event
 
 POLL_S: Final = 0.2
 PROGRESS_INTERVAL_S: Final = 30.0
@@ -24,10 +24,14 @@ SUCCESS_CODES: Final = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The events of all processes. ``is_success`` is false also if a process crashed."""
+    """The events of all processes. ``is_success`` is false also if a process crashed.
+
+    A repetition of the run needs only the files that ``passed_files`` lacks.
+    """
 
     events: Sequence[Event]
     is_success: bool
+    passed_files: frozenset[str]
 
 
 class Shard:
@@ -38,6 +42,7 @@ class Shard:
         self._events = scratch / f"{number}.jsonl"
         self._events.touch()
         self._read_bytes = 0
+        self._outcomes: list[Event] = []  # of the selected tests
         command = [sys.executable, "-m", "pytest", "-q", f"--events={self._events}", *arguments]
         environment = {**os.environ, "KIT_SHARD": f"{number}/{count}"}
         with self._log.open("wb") as log:
@@ -52,7 +57,9 @@ class Shard:
             data = file.read()  # once, because a second read could begin in the middle of a line
         lines = data[: data.rfind(b"\n") + 1].splitlines(keepends=True)
         self._read_bytes += sum(map(len, lines))
-        return [Event(**json.loads(line)) for line in lines]
+        events = [Event(**json.loads(line)) for line in lines]
+        self._outcomes += (event for event in events if event.outcome != "deselected")
+        return events
 
     def wait_for_failure(self) -> str:
         """Wait for the process. Return its output if it failed, and "" if it succeeded."""
@@ -62,6 +69,17 @@ class Shard:
             return ""
         when = "" if has_ended else " before the end of its session"
         return f"\n{self._log.read_text(errors='replace')}\npytest exited with code {code}{when}.\n"
+
+    def passed_files(self) -> set[str]:
+        """Return the files whose tests all passed, or none if any file may have caused a failure."""
+        code, outcomes = self.process.returncode, [event.outcome for event in self._outcomes]
+        # pytest charges the last test with the errors of the session's fixtures.
+        is_explained = code == pytest.ExitCode.TESTS_FAILED and "failed" in outcomes and outcomes[-1] != "failed"
+        is_complete = self._events.with_suffix(END_SUFFIX).exists() and not self._events.with_name(STOP_FILE).exists()
+        if not is_complete or not (code in SUCCESS_CODES or is_explained):
+            return set()
+        unfinished = {event.file for event in self._outcomes if event.outcome != "passed"}
+        return {event.file for event in self._outcomes} - unfinished
 
 
 def run(root: Path, groups: Sequence[Sequence[str]], options: Sequence[str]) -> Result:
@@ -76,7 +94,8 @@ def run(root: Path, groups: Sequence[Sequence[str]], options: Sequence[str]) -> 
             # Ctrl-C reaches the processes too. They need time to stop their servers.
             failures = "".join(shard.wait_for_failure() for shard in shards)
             print(failures, end="", flush=True)
-    return Result(events, is_success=not failures)
+        passed_files = frozenset(file for shard in shards for file in shard.passed_files())
+    return Result(events, not failures, passed_files)
 
 
 def _follow(shards: Sequence[Shard]) -> list[Event]:

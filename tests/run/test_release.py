@@ -41,6 +41,17 @@ def test_a_failure_stops_no_other_check_and_only_it_is_repeated(checkout, capsys
     assert started(checkout) == ["a", "b", "c", "b"]
 
 
+def test_a_failed_group_keeps_its_passed_files_and_its_log_until_the_sources_change(checkout):
+    script = "echo file >>${1#--passed=}; wc -l <${1#--passed=}; false"
+    planned = {"a": Check(["sh", "-c", script, "sh"], lists_passed_files=True)}
+    log = checkout / "build/release-check/a.log"
+    assert [release.main(checkout, planned, []) for _ in range(2)] == [1, 1]
+    assert log.read_text().splitlines()[1::2] == ["1", "2"]
+    (checkout / "module.py").touch()
+    assert release.main(checkout, planned, []) == 1
+    assert log.read_text().splitlines()[1:] == ["1"]
+
+
 def test_an_interrupted_run_resumes_with_the_interrupted_check(checkout, capsys):
     planned = checks(a="true", b="test -e build/resumed || { sleep 0.2; kill -INT $PPID; }", c="true")
     assert release.main(checkout, planned, []) == 130

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.run import durations, shards
-from tests.run.__main__ import summary
+from tests.run.__main__ import main, summary
 from tests.run.events import Event
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,18 +48,22 @@ def test_random(kind, seed):
 """
 SAMPLING = ("-p", "tests.run.sampling", "--long")
 PASSING = "def test_passing(): pass"
+FAILING = "def test_wrong(): assert False\ndef test_right(): pass"
+SKIPPING = "import pytest\ndef test_skipped(): pytest.skip()\ndef test_right(): pass"
+FAILING_SESSION = "import pytest\n@pytest.fixture(scope='session')\ndef f(): yield; 1 / 0\ndef test_user(f): pass"
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    """A function that runs each of its modules in a process of its own."""
+    """A function that runs each of its modules in a process of its own, or all in one."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
-    def run_modules(*modules, options=()):
+    def run_modules(*modules, options=(), together=False):
         for number, text in enumerate(modules):
             (tmp_path / f"test_{number}.py").write_text(text)
-        groups = [[f"test_{number}.py"] for number in range(len(modules))]
+        files = [f"test_{number}.py" for number in range(len(modules))]
+        groups = [files] if together else [[file] for file in files]
         return shards.run(tmp_path, groups, ["-p", "tests.run.levels", "-p", "tests.run.events", *options])
 
     return run_modules
@@ -130,7 +134,37 @@ def test_a_failure_in_one_process_fails_the_run_and_is_printed(run, capsys, modu
     result = run(PASSING, module)
     assert not result.is_success
     assert names(result, "passed") == {"passing"}
+    assert result.passed_files == {"test_0.py"}
     assert printed in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("second", "last", "options", "passed"),
+    [
+        (FAILING, PASSING, [], {"test_0.py", "test_2.py"}),
+        (FAILING, SKIPPING, [], {"test_0.py"}),
+        (FAILING, PASSING, ["--exitfirst"], set()),
+        (FAILING, "import os\ndef test_crash(): os._exit(1)", [], set()),
+        (FAILING, "def test_interrupted(): raise KeyboardInterrupt", [], set()),
+        (FAILING_SESSION, PASSING, [], set()),
+    ],
+)
+def test_a_file_needs_no_repetition_only_if_it_cannot_have_caused_the_failure(run, second, last, options, passed):
+    result = run(PASSING, second, last, options=options, together=True)
+    assert (result.is_success, result.passed_files) == (False, passed)
+
+
+def test_the_runner_skips_the_files_that_have_passed_and_adds_to_their_list(tmp_path, monkeypatch):
+    files, listing, started = ["tests/run/test_checks.py", "tests/run/test_release.py"], tmp_path / "passed", []
+
+    def pass_only_the_first_file(_root, groups, _options):
+        started.append(selected := sorted(file for group in groups for file in group))
+        return shards.Result([Event(selected[0], "passed")], is_success=False, passed_files=frozenset(selected[:1]))
+
+    monkeypatch.setattr(shards, "run", pass_only_the_first_file)
+    monkeypatch.setattr(sys, "argv", ["run", f"--passed={listing}", *(str(ROOT / file) for file in files)])
+    assert [main(), main()] == [1, 1]
+    assert (started, listing.read_text().split()) == ([files, files[1:]], files)
 
 
 def test_the_first_failure_stops_the_other_processes_on_request(run):
