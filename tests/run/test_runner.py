@@ -49,7 +49,11 @@ def test_random(kind, seed):
 SAMPLING = ("-p", "tests.run.sampling", "--long")
 PASSING = "def test_passing(): pass"
 FAILING = "def test_wrong(): assert False\ndef test_right(): pass"
-SKIPPING = "import pytest\ndef test_skipped(): pytest.skip()\ndef test_right(): pass"
+SKIPPING = """
+from tests.kit.requirements import not_applicable
+def test_skipped(): not_applicable("a sample")
+def test_right(): pass
+"""
 FAILING_SESSION = "import pytest\n@pytest.fixture(scope='session')\ndef f(): yield; 1 / 0\ndef test_user(f): pass"
 
 
