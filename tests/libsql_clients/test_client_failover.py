@@ -213,11 +213,15 @@ def test_no_acknowledged_write_is_lost_or_doubled(machines: Machines, client: st
             assert any(kill_leader_in_commit(ledger, deployment, command) for _ in range(MAX_ATTEMPTS))
 
         leader, old_table = deployment.leader(), deployment.rows(ACCOUNT_SCHEMA_ROW)
+        # HAProxy must not repeat a request that fails on an open connection to the killed member.
+        deployment.balancer.route_to({*MEMBERS} - {leader})
+        ledger.write_both()
         deployment.kill(leader)
         assert ledger.send("migrate 2") == "ok"
         assert deployment.rows("SELECT name, note FROM account") == [["ann", ""]]
         assert deployment.rows(ACCOUNT_SCHEMA_ROW) != old_table
         deployment.restart(leader)
+        deployment.balancer.route_to(MEMBERS)
         ledger.verify(deployment)
 
         random = Random(client)
