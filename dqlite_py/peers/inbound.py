@@ -39,8 +39,8 @@ _ROUNDS_UNTIL_KEEPALIVE = 2  # normally each round has one ping and one pong
 _SILENT_ROUNDS_OF_LIVE_PEER = 2
 MAX_REPLACED_INCARNATIONS = 8  # remembered per member
 
-SpawnTask = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
-"""Starts a task that the transport's task group owns."""
+SpawnTask = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None] | None]
+"""Starts a task that the transport's task group owns. After a stop, it closes the coroutine and returns None."""
 
 
 class InboundConnection:
@@ -164,8 +164,10 @@ class InboundConnection:
         self._calls += 1
         if isinstance(result, Promise):
             result.add_done_callback(partial(self._on_call_done, call_id))
+        elif (task := self._spawn(self._finish(call_id, result, deadline))) is None:
+            result.close()  # the connection is about to close, which fails the call
         else:
-            task = self._spawn(self._finish(call_id, result, deadline))
+            task.add_done_callback(lambda _: result.close())  # a stop can cancel the task before it starts
             if method.startswith(self._limits.bulk_methods):
                 self._bulk_tasks[call_id] = task
 

@@ -297,10 +297,13 @@ class PeerTransport:
         return peer.start_call(method, payload, timeout_s).response
 
     def _start(self, peer: OutboundPeer) -> None:
-        self._tasks[peer.member_id] = self._spawn(peer.run())
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         assert self._group is not None
+        self._tasks[peer.member_id] = self._group.create_task(peer.run())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        if self._group is None:  # a connection delivers input until its cancelled task resumes
+            work.close()
+            return None
         return self._group.create_task(work)
 
     async def _accept(self, stream: Stream) -> None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 
 import pytest
 
@@ -17,6 +18,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.contract import PeerCallResult, TransportLimits
+from dqlite_py.peers.frames import FrameKind, encode_frame
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import running, until
 from tests.peers.member_pair import pair
@@ -282,5 +284,28 @@ def test_a_member_that_dials_while_the_transport_stops_does_not_keep_it_from_sto
             with pytest.raises(ConnectionLost):
                 await call
             assert len(one.handler.connected) == 1
+
+    run_virtual(main)
+
+
+def test_calls_that_arrive_while_the_transport_stops_leave_no_coroutine_open() -> None:
+    async def main() -> None:
+        net, one, two = pair()
+        answers = []
+
+        def answer(*_):
+            answers.append(asyncio.sleep(1, b""))
+            return answers[-1]
+
+        two.handler.answer = answer
+        async with running(one, two) as (_, stopping):
+            await one.until_connected()
+            (inbound,) = (stream for stream in net.streams() if stream.owner == two.name)
+            stopping.cancel()
+            while not stopping.done():  # one call in each iteration of the loop
+                inbound.arrive(encode_frame([FrameKind.CALL.value, len(answers) + 1, "m", b""]))
+                await asyncio.sleep(0)
+        assert len(answers) >= 2
+        assert {inspect.getcoroutinestate(answer) for answer in answers} == {inspect.CORO_CLOSED}
 
     run_virtual(main)
