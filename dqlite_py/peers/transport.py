@@ -301,10 +301,12 @@ class PeerTransport:
         self._tasks[peer.member_id] = self._group.create_task(peer.run())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        if self._group is None:  # a connection delivers input until its cancelled task resumes
-            work.close()
-            return None
-        return self._group.create_task(work)
+        # After a stop, a connection delivers input until its cancelled task resumes.
+        if self._group is not None:
+            with suppress(RuntimeError):  # a task has failed, so the group is shutting down
+                return self._group.create_task(work)
+        work.close()
+        return None
 
     async def _accept(self, stream: Stream) -> None:
         if self._group is None:

@@ -214,7 +214,7 @@ class WitnessCallRouter:
         handler = self._handlers.get(method)
         if handler is None:
             raise NotLeader
-        return _as_coroutine(handler(payload))
+        return _call(handler, payload)
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Send a call to the leader once. Raises NoLeader unless another member leads."""
@@ -224,8 +224,9 @@ class WitnessCallRouter:
         return await self._transport.call(leader_id, method, payload, timeout_s)
 
 
-async def _as_coroutine(response: Awaitable[bytes]) -> bytes:
-    return await response
+async def _call(handler: Callable[[bytes], Awaitable[bytes]], payload: bytes) -> bytes:
+    # The handler starts only here, so closing this coroutine before it runs leaves nothing open.
+    return await handler(payload)
 
 
 async def open_witness_log(

@@ -288,23 +288,35 @@ def test_a_member_that_dials_while_the_transport_stops_does_not_keep_it_from_sto
     run_virtual(main)
 
 
-def test_calls_that_arrive_while_the_transport_stops_leave_no_coroutine_open() -> None:
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_calls_that_arrive_while_the_transport_stops_leave_no_coroutine_open(has_failed: bool) -> None:
     async def main() -> None:
         net, one, two = pair()
         answers = []
 
-        def answer(*_):
-            answers.append(asyncio.sleep(1, b""))
+        async def fail() -> bytes:
+            raise ValueError("the handler fails")
+
+        def answer(_from_id, method, _payload):
+            answers.append(fail() if method == "fail" else asyncio.sleep(1, b""))
             return answers[-1]
 
-        two.handler.answer = answer
-        async with running(one, two) as (_, stopping):
+        def call(method: str) -> None:
+            inbound.arrive(encode_frame([FrameKind.CALL.value, len(answers) + 1, method, b""]))
+
+        two.handler.answer, two.handler.on_error = answer, _raise
+        async with running(one):
+            stopping = asyncio.create_task(two.transport.run())
             await one.until_connected()
             (inbound,) = (stream for stream in net.streams() if stream.owner == two.name)
-            stopping.cancel()
+            if has_failed:
+                call("fail")
+            else:
+                stopping.cancel()
             while not stopping.done():  # one call in each iteration of the loop
-                inbound.arrive(encode_frame([FrameKind.CALL.value, len(answers) + 1, "m", b""]))
+                call("m")
                 await asyncio.sleep(0)
+        assert stopping.exception().subgroup(ValueError) if has_failed else stopping.cancelled()
         assert len(answers) >= 2
         assert {inspect.getcoroutinestate(answer) for answer in answers} == {inspect.CORO_CLOSED}
 
