@@ -69,9 +69,9 @@ def _left_open_by(request: pytest.FixtureRequest) -> Iterator[dict[tuple[str, st
         return  # the traceback holds what the test had open
     if request.session.exitstatus == pytest.ExitCode.INTERRUPTED:
         return
+    gc.collect()  # also charges this module with the warnings of its garbage
     if request.node.nodeid.startswith(EXEMPT_PATHS):
         return
-    gc.collect()
     gc.freeze()  # the survivors are imported libraries and caches: later collections skip them
     deadline_s = time.monotonic() + CLOSING_S
     while (left := open_files() - before - SHARED) and time.monotonic() < deadline_s:

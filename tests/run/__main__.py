@@ -116,7 +116,7 @@ def main() -> int:
     uncollected = [file for file in files if file not in chosen]
     print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
     tested = {event.file for event in result.events if event.outcome == "passed"}
-    if not result.is_success or not tested:
+    if not result.is_success or not (tested or passed):
         if arguments.passed:
             arguments.passed.write_text("\n".join(sorted(passed | result.passed_files)))
         print("The test run failed.")
