@@ -1,4 +1,4 @@
-"""An idle database is opened once, however many requests need it at the same time."""
+"""An idle database is opened on demand, also by many requests at once or during its drop."""
 
 from __future__ import annotations
 
@@ -27,5 +27,47 @@ def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:
         reading.pop(0).cancel()  # the other readers still need the database
         undo()
         assert await asyncio.gather(*reading) == [["x"]] * len(reading)
+
+    run_scenario(tmp_path, scene)
+
+
+class HeldWorker:
+    """A thread that completes its queued jobs before the event loop sees the first result."""
+
+    def __init__(self) -> None:
+        self.jobs = []
+
+    def run(self, job):
+        self.jobs.append((job, asyncio.get_running_loop().create_future()))
+        return self.jobs[-1][1]
+
+    def complete_jobs(self) -> None:
+        for job, future in self.jobs:
+            future.set_result(job())
+
+
+async def run_inline(job):
+    return job()
+
+
+def test_the_scrubber_skips_a_database_that_is_dropped_while_it_opens(tmp_path: Path) -> None:
+    """An error of the scrubber stops the member."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        member = others_than(cluster, leader)[0]
+        await settle_follower(cluster, member)
+        hosted = hosted_by(member, "app")
+        writer, held = hosted.writer, HeldWorker()
+        hosted.writer = held
+        await cluster.wait_for(lambda: held.jobs, "the scrubber opens the database")
+        await leader.replica.databases.drop("app")
+        await cluster.wait_for(lambda: len(held.jobs) == 2, "the drop closes the database")
+        hosted.writer = writer
+        hosted.checkpoint_worker.run_inline_if_idle = run_inline  # a simulated worker decides at random
+        held.complete_jobs()
+        await create_database(cluster)
+        await settle_follower(cluster, member)
+        assert await rows(member, "app") == []
 
     run_scenario(tmp_path, scene)

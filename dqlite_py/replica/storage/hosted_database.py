@@ -466,7 +466,8 @@ class HostedDatabase:
                 raise ReadInterrupted
             try:
                 await self.open_connections()
-                return await self.readers.run(job)
+                if self.is_sql_open:  # a drop may have closed the threads meanwhile
+                    return await self.readers.run(job)
             except CorruptFile as error:
                 await self.wait_for_repair_then_raise(error)
             except ReadInterrupted:
