@@ -116,12 +116,21 @@ def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> Sig
     if method in _CURVES and (curve := keys.verify_key.curve.name) != _CURVES[method]:
         raise InvalidSigningKey(f"{method} needs a key on the curve {_CURVES[method]}, but this key uses {curve}")
     try:
-        jwt.get_algorithm_by_name(method).prepare_key(keys.verify_key)
+        keys = SigningKeys(method, _prepare(keys.sign_key, method), _prepare(keys.verify_key, method))
         if keys.sign_key is not None:
             jwt.encode({}, keys.sign_key, algorithm=method)
     except (jwt.PyJWTError, ValueError) as error:
         raise InvalidSigningKey(f"the key is not valid for {method}: {error}") from None
     return keys
+
+
+def _prepare(key: Any, method: str) -> Any:
+    """Check a key against ``method``, and return it in the form that the installed PyJWT expects."""
+    if key is None:
+        return None
+    if hasattr(jwt, "Key"):  # PyJWT 2.16 added this class, and deprecated all other keys
+        return jwt.Key.load(key, method)
+    return jwt.get_algorithm_by_name(method).prepare_key(key)
 
 
 def _parse_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:

@@ -90,7 +90,7 @@ def test_a_public_key_alone_verifies_tokens_but_issues_none(method: str) -> None
 
 
 def forged(claims: dict[str, Any], key: bytes = SECRET, method: str = "HS256") -> str:
-    return jwt.encode(claims, key, algorithm=method)
+    return jwt.encode(claims, load_signing_keys(method, key, b"").sign_key, algorithm=method)
 
 
 VALID_CLAIMS = {"username": "alice", "revision": 7, "exp": 1_700_000_300}
@@ -125,8 +125,7 @@ def test_unused_claims_are_ignored() -> None:
 
 def test_a_public_key_is_not_accepted_as_an_hmac_secret() -> None:
     public = KEYS["RS256"][1]
-    header = jwt.encode(VALID_CLAIMS, "x" * 64, algorithm="HS256").split(".")[0]
-    body = jwt.encode(VALID_CLAIMS, "x" * 64, algorithm="HS256").split(".")[1]
+    header, body, _ = forged(VALID_CLAIMS).split(".")
     signature = hmac.digest(public, f"{header}.{body}".encode(), "sha256")
     token = f"{header}.{body}.{base64.urlsafe_b64encode(signature).decode().rstrip('=')}"
     with pytest.raises(InvalidAuthToken):
