@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.kit.simulation.cluster import SimCluster
-from tests.kit.simulation.scenarios import others_than, run_scenario, settle_follower, slow_down
+from dqlite_py.errors import CorruptFile, DatabaseNotFound
+from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower, slow_down
+from tests.replica.repair_scenes import damage
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 
@@ -43,31 +45,49 @@ class HeldWorker:
 
     def complete_jobs(self) -> None:
         for job, future in self.jobs:
-            future.set_result(job())
+            try:
+                future.set_result(job())
+            except CorruptFile as error:
+                future.set_exception(error)
 
 
 async def run_inline(job):
     return job()
 
 
-def test_the_scrubber_skips_a_database_that_is_dropped_while_it_opens(tmp_path: Path) -> None:
-    """An error of the scrubber stops the member."""
+async def drop_while_a_read_opens(cluster: SimCluster, member: SimReplica) -> None:
+    """Hold the next read of "app" until a drop closes it, and check that the member still runs."""
+    hosted = hosted_by(member, "app")
+    writer, held = hosted.writer, HeldWorker()
+    hosted.writer = held
+    await cluster.wait_for(lambda: held.jobs, "a read opens the database")
+    await leader_of(cluster).replica.databases.drop("app")
+    await cluster.wait_for(lambda: len(held.jobs) == 2, "the drop closes the database")
+    hosted.writer = writer
+    hosted.checkpoint_worker.run_inline_if_idle = run_inline  # a simulated worker decides at random
+    held.complete_jobs()
+    await asyncio.sleep(1)
+    assert member.stopped_by is None
 
+
+def test_the_scrubber_skips_a_database_that_is_dropped_while_it_opens(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await create_database(cluster)
-        member = others_than(cluster, leader)[0]
+        member = others_than(cluster, await create_database(cluster))[0]
         await settle_follower(cluster, member)
-        hosted = hosted_by(member, "app")
-        writer, held = hosted.writer, HeldWorker()
-        hosted.writer = held
-        await cluster.wait_for(lambda: held.jobs, "the scrubber opens the database")
-        await leader.replica.databases.drop("app")
-        await cluster.wait_for(lambda: len(held.jobs) == 2, "the drop closes the database")
-        hosted.writer = writer
-        hosted.checkpoint_worker.run_inline_if_idle = run_inline  # a simulated worker decides at random
-        held.complete_jobs()
-        await create_database(cluster)
+        await drop_while_a_read_opens(cluster, member)
+
+    run_scenario(tmp_path, scene)
+
+
+def test_damage_is_ignored_in_a_database_that_is_dropped_while_it_opens(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member = others_than(cluster, await create_database(cluster))[0]
         await settle_follower(cluster, member)
-        assert await rows(member, "app") == []
+        for _ in range(4):  # checkpoints close an idle database
+            await member.replica.checkpoint()
+        damage(member, "app", 1)
+        reading = asyncio.ensure_future(outcome_of(rows(member, "app")))
+        await drop_while_a_read_opens(cluster, member)
+        assert isinstance(await reading, DatabaseNotFound)
 
     run_scenario(tmp_path, scene)

@@ -469,7 +469,8 @@ class HostedDatabase:
                 if self.is_sql_open:  # a drop may have closed the threads meanwhile
                     return await self.readers.run(job)
             except CorruptFile as error:
-                await self.wait_for_repair_then_raise(error)
+                if self.is_sql_open:  # a closed file was dropped or is being replaced, so it needs no repair
+                    await self.wait_for_repair_then_raise(error)
             except ReadInterrupted:
                 attempts.record_interruption()
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
