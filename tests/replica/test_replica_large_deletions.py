@@ -15,6 +15,7 @@ from dqlite_py.errors import NoSpace, OutcomeUnknown, RequestRefused
 from dqlite_py.kv import compaction, compactor, count_cache, leases, store
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.raft import Message, MessageKind
 from dqlite_py.watch import history
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.fakes.single_etcd import op_delete, op_put
@@ -300,5 +301,27 @@ def test_a_large_deletion_succeeds_while_a_member_is_down_since_before_the_leade
         leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
         assert (await delete(leader)).deleted == len(KEYS)
         await assert_identical(cluster)
+
+    play(tmp_path, scene)
+
+
+def test_a_step_down_before_the_first_part_leaves_no_task_behind(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill(cluster)
+        raft, tasks, proposals = leader.parts.raft, leader.parts.tasks, []
+        spawn, sender = tasks.spawn, others_than(cluster, leader)[0].number
+
+        def step_down_and_spawn(work: Any) -> None:
+            if work.__name__ == "_propose_in_parts":
+                proposals.append(work)
+                newer = Message(kind=MessageKind.APP_RESP, to=raft.id, from_=sender, term=raft.term + 1)
+                leader.parts.driver.step(newer)
+                isolate(cluster, leader)
+            spawn(work)
+
+        tasks.spawn = step_down_and_spawn
+        await outcome_of(delete(leader, "range"))
+        (proposal,) = proposals
+        await cluster.wait_for(lambda: proposal.cr_frame is None, "the task ended")
 
     play(tmp_path, scene)

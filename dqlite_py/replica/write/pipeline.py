@@ -414,7 +414,7 @@ class WritePipeline:
             future.add_done_callback(done)
 
     async def _propose_in_parts(
-        self, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes
+        self, epoch: int, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes
     ) -> None:
         """Propose a large transaction as several entries (invariant "multi-part transactions").
 
@@ -422,7 +422,9 @@ class WritePipeline:
         entries of other databases interleave. This database executes nothing else until the last
         part is proposed.
         """
-        hosted, term, epoch, changed = self._hosted, self.term, self._epoch, outcome.batch
+        if epoch != self._epoch:  # the pipeline stopped before this task started
+            return
+        hosted, term, changed = self._hosted, self.term, outcome.batch
         assert isinstance(changed, frames.LargeCommit)
         previous, database = hosted.visible_write_index, hosted.record.creation_index
         pages = max(1, self._limits.max_part_frames_bytes // hosted.record.page_size)
@@ -522,7 +524,7 @@ class WritePipeline:
         if self._group is not None and isinstance(pages, bytes) and not self._propose_group():
             return
         if outcome.batch is not None and not pages:
-            self._tasks.spawn(self._propose_in_parts(number, batch_requests, outcome, metadata))
+            self._tasks.spawn(self._propose_in_parts(self._epoch, number, batch_requests, outcome, metadata))
             return
         self._executing = None
         self._max_batch_commands = min(2 * self._max_batch_commands, self._limits.max_batch_commands)
