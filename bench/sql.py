@@ -100,7 +100,7 @@ def sqlite3_file(directory: Path) -> Iterator[Connect]:
     def connect(*, autocommit: bool, consistency: str) -> sqlite3.Connection:
         del consistency  # a file has no replicas
         level = None if autocommit else "DEFERRED"
-        connection = sqlite3.connect(path, BUSY_S, isolation_level=level, check_same_thread=False)
+        connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=level, check_same_thread=False)
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
         return connection
