@@ -9,6 +9,7 @@ from dqlite_py.errors import CorruptFile, DatabaseNotFound
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower, slow_down
 from tests.replica.repair_scenes import damage
+from tests.replica.snapshot_scenes import InlineWorker
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 
@@ -51,10 +52,6 @@ class HeldWorker:
                 future.set_exception(error)
 
 
-async def run_inline(job):
-    return job()
-
-
 async def drop_while_a_read_opens(cluster: SimCluster, member: SimReplica) -> None:
     """Hold the next read of "app" until a drop closes it, and check that the member still runs."""
     hosted = hosted_by(member, "app")
@@ -64,7 +61,7 @@ async def drop_while_a_read_opens(cluster: SimCluster, member: SimReplica) -> No
     await leader_of(cluster).replica.databases.drop("app")
     await cluster.wait_for(lambda: len(held.jobs) == 2, "the drop closes the database")
     hosted.writer = writer
-    hosted.checkpoint_worker.run_inline_if_idle = run_inline  # a simulated worker decides at random
+    hosted.checkpoint_worker.run_inline_if_idle = InlineWorker().run  # a simulated worker decides at random
     held.complete_jobs()
     await asyncio.sleep(1)
     assert member.stopped_by is None
