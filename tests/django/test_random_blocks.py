@@ -24,6 +24,7 @@ from tests.kit.single_member import SingleMember  # noqa: E402
 
 TABLES, TWINS = ("a", "b", "c", "d"), ("twin_1", "twin_2")  # a thread keeps writing the same value to both twins
 CELLS = [(table, key) for table in TABLES for key in (1, 2)]
+MAX_EXTRA_BLOCKS = 300
 
 
 class Run:
@@ -119,7 +120,8 @@ def writing_twins(url):
         writing.result()
 
 
-def run_blocks(endpoints, seed, count, fault, *, is_current=True):
+def run_blocks(endpoints, seed, count, fault, *, expected_events, is_current=True):
+    """Run at least ``count`` blocks. Timing decides the events, so continue until each expected one has occurred."""
     configure()
     connections["default"].settings_dict["HOST"] = ",".join(endpoints)
     url = f"dqlite://{','.join(reversed(endpoints))}/shop?create=true"
@@ -133,11 +135,13 @@ def run_blocks(endpoints, seed, count, fault, *, is_current=True):
         stack.enter_context(writing_twins(url))
         members = [stack.enter_context(closing(dqlite_py.connect(f"dqlite://{one}/shop"))) for one in endpoints]
         run = Run(Random(seed), writer, members, fault, is_current)
-        for _ in range(count):
+        for number in range(count + MAX_EXTRA_BLOCKS):
+            if number >= count and all(run.events[name] for name in expected_events):
+                break
             run.block()
         stored = {(table, key): v for table in TABLES for key, v in writer.execute(f"SELECT k, v FROM {table}")}
     assert stored == run.states[-1]
-    return run.events
+    assert all(run.events[name] for name in expected_events), run.events
 
 
 def drop_stream(_random):
@@ -148,9 +152,8 @@ def drop_stream(_random):
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 def test_a_block_sees_one_state_and_fails_only_if_it_must(tmp_path, seed):
     with SingleMember(tmp_path) as member:
-        events = run_blocks([member.http_url.removeprefix("http://")], seed, 100 if seed else 20, drop_stream)
-    assert events["advanced"], events
-    assert events["old state after a fault"], events
+        endpoints, count = [member.http_url.removeprefix("http://")], 100 if seed else 20
+        run_blocks(endpoints, seed, count, drop_stream, expected_events=("advanced", "old state after a fault"))
 
 
 @pytest.mark.long
@@ -173,5 +176,5 @@ def test_a_block_sees_one_state_across_restarts_and_leader_changes(seed, release
 
         for member in cluster.members[: 3 - released_members]:
             runs_as(cluster, member, CURRENT_SERVER)
-        events = run_blocks(cluster.start().endpoints, seed, 50, fault, is_current=not released_members)
-    assert events["committed"], events
+        endpoints = cluster.start().endpoints
+        run_blocks(endpoints, seed, 50, fault, expected_events=("committed",), is_current=not released_members)
