@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -83,7 +83,7 @@ class JwtTokens:
                 # Expiry is checked below with our clock. Like etcd, ignore audience and issuer.
                 options={"verify_exp": False, "verify_aud": False, "verify_iss": False},
             )
-        except (jwt.PyJWTError, ValueError) as error:
+        except (jwt.PyJWTError, ValueError, TypeError, OverflowError) as error:  # old PyJWT leaks int()'s errors
             log.debug("rejected a JSON web token", extra={"reason": str(error)})
             raise InvalidAuthToken from None
         name, revision = claims.get("username"), _finite_number(claims.get("revision"))
@@ -101,9 +101,9 @@ class JwtTokens:
 
 
 def _finite_number(value: Any) -> float | None:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
+    if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    return value
+    return value if abs(value) <= sys.float_info.max else None  # math.isfinite() raises for a huge integer
 
 
 def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
