@@ -7,9 +7,17 @@ from pathlib import Path
 
 from dqlite_py.errors import CorruptFile, DatabaseNotFound
 from tests.kit.simulation.cluster import SimCluster, SimReplica
-from tests.kit.simulation.scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower, slow_down
+from tests.kit.simulation.scenarios import (
+    isolate,
+    leader_of,
+    others_than,
+    outcome_of,
+    run_scenario,
+    settle_follower,
+    slow_down,
+)
 from tests.replica.repair_scenes import damage
-from tests.replica.snapshot_scenes import InlineWorker
+from tests.replica.snapshot_scenes import InlineWorker, put_many
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 
@@ -86,5 +94,51 @@ def test_damage_is_ignored_in_a_database_that_is_dropped_while_it_opens(tmp_path
         reading = asyncio.ensure_future(outcome_of(rows(member, "app")))
         await drop_while_a_read_opens(cluster, member)
         assert isinstance(await reading, DatabaseNotFound)
+
+    run_scenario(tmp_path, scene)
+
+
+async def restart_behind_the_log(cluster: SimCluster) -> SimReplica:
+    """Return an isolated follower that needs a snapshot, and whose database "app" is idle."""
+    leader = await create_database(cluster)
+    member = others_than(cluster, leader)[0]
+    await settle_follower(cluster, member)
+    for _ in range(4):
+        await member.replica.checkpoint()
+    await member.crash()
+    await put_many(leader, "k", 300)
+    await asyncio.sleep(5)
+    for other in others_than(cluster, member) * 4:
+        await other.replica.checkpoint()
+    isolate(cluster, member)
+    await member.start()
+    await asyncio.sleep(1)
+    return member
+
+
+def test_damage_is_ignored_in_a_database_that_a_snapshot_is_about_to_close(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member = await restart_behind_the_log(cluster)
+        damage(member, "app", 1)
+        hosted, primary = hosted_by(member, "app"), member.parts.databases.primary
+        opening, closing = HeldWorker(), HeldWorker()
+        writer, hosted.writer = hosted.writer, opening
+        reading = asyncio.ensure_future(outcome_of(rows(member, "app")))
+        await cluster.wait_for(lambda: opening.jobs, "a read opens the database")
+        hosted.writer = writer
+        close_primary = primary.close
+
+        async def close_late() -> None:
+            await closing.run(lambda: None)
+            await close_primary()
+
+        primary.close = close_late
+        cluster.network.heal()
+        await cluster.wait_for(lambda: closing.jobs, "the installation closes the first database")
+        opening.complete_jobs()
+        await asyncio.sleep(0.3)
+        closing.complete_jobs()
+        assert await reading == []
+        assert member.stopped_by is None
 
     run_scenario(tmp_path, scene)

@@ -542,6 +542,8 @@ class DatabaseSet:
         self._dropped, self._truncated = [], []
         self._nonempty_wals.clear()
         for one in hosted:
+            one.is_sql_open = False  # before the first wait, because damage in these files can no longer be repaired
+        for one in hosted:
             await one.close()
 
     async def remove_generation(self, generation: int) -> None:
