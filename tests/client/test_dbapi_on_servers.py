@@ -107,6 +107,7 @@ def test_restore_loads_a_large_database_from_a_connection_or_a_file(driver: Driv
     old.executescript("CREATE TABLE wrong (a); INSERT INTO wrong VALUES (1); DROP TABLE heap")
     copy = driver.connect()
     copy.restore(old)
+    old.close()
     assert copy.execute("SELECT name FROM sqlite_master").fetchall() == [("wrong",)]
     path = tmp_path / "old.db"
     with pytest.raises(client.DatabaseError, match=r"old\.db.*unable to open"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio  # its Unix event loop loads before the features are removed
 import importlib
 import importlib.util
+import os
 import sqlite3
 import sys
 from contextlib import closing
@@ -33,6 +34,8 @@ def remove_unix_features() -> asyncio.AbstractEventLoop:
     for name, attributes in ATTRIBUTES.items():
         for attribute in attributes.split():
             vars(importlib.import_module(name)).pop(attribute, None)
+    os.supports_dir_fd.clear()  # as on Windows, so that shutil chooses its portable rmtree() when it is imported
+    sys.modules.pop("shutil", None)
     sys.modules.update(dict.fromkeys(MODULES))  # None makes an import fail
     sys.addaudithook(refuse_linux_files)
     return loop

@@ -70,6 +70,7 @@ def test_direct_reads_are_traced_and_validated_like_other_reads(alone: dqlite_py
             connection.execute("SELECT ?", 5)  # type: ignore[arg-type]
 
 
+@pytest.mark.filterwarnings("ignore:The default date converter is deprecated")  # sqlite3 warns since Python 3.12
 def test_connections_take_the_arguments_of_sqlite3(alone: dqlite_py.Node) -> None:
     class Own(dqlite_py.Connection):
         pass

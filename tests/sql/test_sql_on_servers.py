@@ -114,8 +114,8 @@ def test_a_backup_is_a_database_that_sqlite_opens(member: Cluster, tmp_path: Pat
     image = b"".join(piece.data for piece in pieces)
     assert pieces[-1].sha256 == sha256(image).digest()
     (tmp_path / "copy").write_bytes(image)
-    connection = sqlite3.connect(tmp_path / "copy")
-    assert connection.execute("SELECT length(a) FROM t").fetchall() == [(300_000,)]
+    with closing(sqlite3.connect(tmp_path / "copy")) as connection:
+        assert connection.execute("SELECT length(a) FROM t").fetchall() == [(300_000,)]
     client.call("DropDatabase", pb.DropDatabaseRequest(name="bank"))
     with pytest.raises(RpcFailed, match="NOT_FOUND"):
         client.query("bank", "SELECT 1")
