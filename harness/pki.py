@@ -55,11 +55,14 @@ def _san(host: str) -> x509.GeneralName:
 
 
 class Authority:
-    """A certificate authority that writes its files to one directory."""
+    """A certificate authority that writes its files to one directory.
 
-    def __init__(self, folder: Path, name: str = "ca") -> None:
+    Clients that keep the default settings of Python 3.13 accept its certificates only ``with_key_identifiers``.
+    """
+
+    def __init__(self, folder: Path, name: str = "ca", *, with_key_identifiers: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self._folder = folder
+        self._folder, self._with_key_identifiers = folder, with_key_identifiers
         self._subject = _name(name)
         self._key = ec.generate_private_key(ec.SECP256R1())
         builder = self._builder(self._subject, self._key, 90)
@@ -77,7 +80,7 @@ class Authority:
     ) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         end = now + timedelta(days=days)
-        return (
+        builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._subject)
@@ -86,6 +89,11 @@ class Authority:
             .not_valid_before(min(now, end) - timedelta(days=past_days))
             .not_valid_after(end)
         )
+        if not self._with_key_identifiers:
+            return builder
+        own = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return builder.add_extension(own, critical=False).add_extension(issuer, critical=False)
 
     def issue(
         self,
@@ -142,7 +150,7 @@ class Authority:
 
     def delegate(self, name: str) -> Authority:
         """Create an intermediate CA, with its files in a subdirectory called ``name``."""
-        lower = Authority(self._folder / name, name)
+        lower = Authority(self._folder / name, name, with_key_identifiers=self._with_key_identifiers)
         uses = x509.KeyUsage(True, False, False, False, False, True, True, False, False)
         lower._certificate = (
             self._builder(lower._subject, lower._key, 90)

@@ -55,7 +55,7 @@ class TlsCluster:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsCluster]:
     """Three members, or a single one when the real etcd 3.5.1 validates the programs."""
     folder = tmp_path_factory.mktemp("third-party")
-    authority = Authority(folder / "pki")
+    authority = Authority(folder / "pki", with_key_identifiers=True)
     pair = authority.issue("", file="client")
     if under_test().name == "etcd":
         more = (f"--trusted-ca-file={authority.path}", "--client-cert-auth")
