@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +19,8 @@ from tests.kit.clients.workload import Writers, assert_same_hash, assert_writes_
 
 pytestmark = pytest.mark.process
 
-RSS_MAX_MB = 31.4  # 30 MiB
+# 30 MiB. Python 3.13 needs 2 MB more than 3.11 just to import asyncio and ssl.
+RSS_MAX_MB = 31.4 if sys.version_info < (3, 13) else 33.4
 
 
 @pytest.fixture(scope="module")
