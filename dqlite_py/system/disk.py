@@ -120,7 +120,11 @@ class OsDisk:
             return
         parent = os.path.dirname(os.path.abspath(path))
         self.mkdir(parent)
-        os.mkdir(path, 0o700)
+        try:
+            os.mkdir(path, 0o700)
+        except FileExistsError:
+            if not os.path.isdir(path):  # otherwise another thread or process has just created it
+                raise
         self.sync_dir(parent)
 
     def rmtree(self, path: str) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -103,3 +105,28 @@ def test_files_behave_as_the_seam_promises(tmp_path: Path) -> None:
     assert not disk.exists(directory)
     with pytest.raises(FileNotFoundError):
         disk.open(path)
+
+
+def test_threads_create_the_same_directory_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Concurrent queries do so for their first large results, and a disk error would stop the server."""
+    both_found_it_missing = threading.Barrier(2, timeout=30)
+    mkdir = os.mkdir
+    synced: list[str] = []
+
+    def simultaneous_mkdir(path: str, mode: int) -> None:
+        both_found_it_missing.wait()
+        mkdir(path, mode)
+
+    disk = OsDisk()
+    monkeypatch.setattr(os, "mkdir", simultaneous_mkdir)
+    monkeypatch.setattr(disk, "sync_dir", synced.append)
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(disk.mkdir, [str(tmp_path / "export")] * 2))
+    assert (tmp_path / "export").is_dir()
+    assert synced == [str(tmp_path)] * 2
+
+
+def test_a_file_is_not_accepted_as_an_existing_directory(tmp_path: Path) -> None:
+    (tmp_path / "export").write_text("")
+    with pytest.raises(FileExistsError):
+        OsDisk().mkdir(str(tmp_path / "export"))
