@@ -95,8 +95,9 @@ class FrozenFile:
             return
         places = array("I", (one - 1 for one in page_numbers if one <= self.page_count and not self._slots[one - 1]))
         try:
-            if places:
-                self._require_space(len(places) * self.page_size)
+            with self._lock:  # the owner may delete the store's directory as soon as it has closed the view
+                if places and self.failure is None:
+                    self._require_space(len(places) * self.page_size)
             for at in range(0, len(places), self._step_pages):
                 self._save(places[at : at + self._step_pages])
         except CorruptFile:  # no repair is needed, because the page is about to be replaced
