@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
+
+import pytest
 
 from dqlite_py.errors import CorruptFile, DatabaseNotFound
-from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import (
     isolate,
     leader_of,
@@ -142,3 +146,30 @@ def test_damage_is_ignored_in_a_database_that_a_snapshot_is_about_to_close(tmp_p
         assert member.stopped_by is None
 
     run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("closed_by", ["snapshot", "drop"])
+def test_damage_that_is_reported_after_its_database_was_closed_is_ignored(tmp_path: Path, closed_by: str) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        member = await restart_behind_the_log(cluster)
+        if closed_by == "drop":
+            cluster.network.heal()
+            await settle_follower(cluster, member)
+        hosted, reports = hosted_by(member, "app"), []
+        damage(member, "app")
+        await hosted.open_connections()
+        with patch.object(member.parts.env.workers, "call_on_loop", reports.append):
+            member.replica.databases.read_on_caller_thread("app", lambda sql: list(sql.execute("SELECT * FROM t")))
+        (report,) = reports
+        cluster.network.heal()
+        if closed_by == "drop":
+            await leader_of(cluster).replica.databases.drop("app")
+        await cluster.wait_for(
+            lambda: hosted not in member.parts.databases.databases_with_open_files, "the database is closed"
+        )
+        report()
+        await put_many(leader_of(cluster), "later", 1)
+        await settle_follower(cluster, member)
+        assert member.stopped_by is None
+
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, max_caller_thread_readers=2))

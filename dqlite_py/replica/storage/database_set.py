@@ -109,6 +109,8 @@ class DatabaseSet:
         )
         self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
         self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
+        # The files that the last ``close`` closed, and those of later drops until they are deleted.
+        self._closed_paths: set[str] = set()
 
     def find_by_name(self, name: str) -> HostedDatabase | None:
         """Return the database called ``name``, or None."""
@@ -130,6 +132,10 @@ class DatabaseSet:
             if path in (hosted.db.path, self.file_path(self.generation, hosted.record)):
                 return hosted
         return None
+
+    def has_closed(self, path: str) -> bool:
+        """Return whether ``path`` is the file of a database that a drop or a snapshot has recently closed."""
+        return path in self._closed_paths
 
     def generation_directory(self, generation: int) -> str:
         """Return the directory of the database files of a ``generation``.
@@ -503,6 +509,7 @@ class DatabaseSet:
         self._nonempty_wals.pop(hosted.record.creation_index, None)
         record, disk = hosted.record, self._seams.file_disk
         path = self.file_path(self.generation, record)
+        self._closed_paths.add(path)
         await self._run_when_space_allows(lambda: truncate_file(disk, path, record.page_size))
         self._truncated.append((index, record))
 
@@ -523,6 +530,7 @@ class DatabaseSet:
         if gone:
             self._truncated = [one for one in self._truncated if one[0] > start]
             await self._run_when_space_allows(lambda: self._remove_files(gone))
+            self._closed_paths -= {self.file_path(self.generation, record) for record in gone}
 
     def _remove_files(self, gone: list[DatabaseRecord]) -> None:
         """Delete all files of these databases. A power failure may leave any subset of them."""
@@ -541,6 +549,8 @@ class DatabaseSet:
         hosted, self.hosted = [*self.hosted, *self._dropped], []
         self._dropped, self._truncated = [], []
         self._nonempty_wals.clear()
+        if hosted:  # none are open if they were discarded before the snapshot's installation
+            self._closed_paths = {self.file_path(self.generation, one.record) for one in hosted}
         for one in hosted:
             one.is_sql_open = False  # before the first wait, because damage in these files can no longer be repaired
         for one in hosted:
