@@ -177,7 +177,7 @@ class FileRepairer:
     def try_repair(self, error: CorruptFile) -> bool:
         """Start repairing the database file that ``error`` names, unless a repair is running.
 
-        A file that was dropped or is being replaced by a snapshot needs no repair.
+        Returns True without starting a repair if a drop or a snapshot has recently closed the file.
 
         Returns False if a repair cannot help, because the path is not a database file or the same
         corruption came back right after a repair. The caller must then treat the error as fatal.
