@@ -21,11 +21,13 @@ RELEASE = "dqlite-released"
 THIRD_RELEASE = "dqlite-0.3.0"
 FOURTH_RELEASE = "dqlite-0.4.0"
 FIFTH_RELEASE = "dqlite-0.5.0"
+SIXTH_RELEASE = "dqlite-0.6.0"
 RELEASE_COMMITS = {
     RELEASE: released.SECOND,
     THIRD_RELEASE: released.THIRD,
     FOURTH_RELEASE: released.FOURTH,
     FIFTH_RELEASE: released.FIFTH,
+    SIXTH_RELEASE: released.SIXTH,
 }
 """The releases that show whether a checker finds a known defect."""
 PRODUCT_NAMES = ("dqlite", WITH_WITNESS, MIXED, *RELEASE_COMMITS, Etcd.name, DebianEtcd.name)

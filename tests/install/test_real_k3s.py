@@ -349,7 +349,8 @@ def assert_settings_are_kept(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "commit"), [("0.3.0", released.THIRD), ("0.4.0", released.FOURTH), ("0.5.0", released.FIFTH)]
+    ("version", "commit"),
+    [("0.3.0", released.THIRD), ("0.4.0", released.FOURTH), ("0.5.0", released.FIFTH), ("0.6.0", released.SIXTH)],
 )
 def test_a_released_cluster_is_upgraded_in_place(tmp_path: Path, may_build: bool, version: str, commit: str) -> None:
     k3s = k3s_program(build=may_build)

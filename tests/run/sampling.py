@@ -41,7 +41,7 @@ REQUIRED_FOR_RELEASE: Final = (
     "tests/install/test_builds.py::test_every_feature_works",
     "tests/install/test_containerfile.py::test_three_unprivileged_containers_",
     "tests/install/test_package.py",
-    "tests/install/test_real_k3s.py::test_a_released_cluster_is_upgraded_in_place[0.5.0-",
+    "tests/install/test_real_k3s.py::test_a_released_cluster_is_upgraded_in_place[0.6.0-",
     "tests/install/test_real_k3s.py::test_k3s_keeps_its_objects_and_pods_",
     "tests/install/test_real_k3s_readme.py",
     "tests/install/test_system_packages.py::test_upgrade_and_removal_keep_the_data_and_settings[deb]",
