@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from dqlite_py.cli.installer.k3s import Datastore, K3s, read_k3s, unit_drop_in
+from dqlite_py.cli.installer import k3s_health
+from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, K3s, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout
 from dqlite_py.cli.installer.ownership import CHECKING
 from dqlite_py.cli.installer.settings import Settings
@@ -15,6 +16,7 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.problem import Finding
 
+_RECENT_S = 600.0
 # It is advisory, because a machine may deliberately serve only as the third member of the datastore.
 _K3S_UNINSTALLED = Finding(
     "the k3s server of this machine was uninstalled, but its datastore member remains: it still votes, and holds all "
@@ -54,10 +56,23 @@ def _findings(view: ClusterView, settings: Settings, k3s: K3s) -> Iterator[Findi
         problem = f"k3s on this machine does not use this datastore; it has {k3s.datastore.value}"
         yield Finding(problem, remedy, is_advisory=not is_expected)
     elif is_expected:
+        yield from _health()
         yield from _drift(settings, k3s)
     if problem := virtual_ip_problem(layout):
         remedy = f"see `journalctl -u {VIRTUAL_IP_UNIT}`"
         yield Finding(f"this machine cannot take the virtual IP: {problem}", remedy, is_advisory=problem == CHECKING)
+
+
+def _health() -> Iterator[Finding]:
+    now, remedy = k3s_health.observe(K3S_UNIT), "fix the cause that `journalctl -u k3s` shows"
+    if now.is_crashing:
+        state = "has failed" if now.state == "failed" else "keeps restarting" if now.restarts > 1 else "has just exited"
+        yield Finding(f"k3s on this machine {state}{k3s_health.describe_exit(K3S_UNIT)}", remedy)
+    elif now.state == "inactive":  # only a command stops it
+        yield Finding("k3s on this machine is stopped", "run `systemctl start k3s`", is_advisory=True)
+    elif now.restarts > 1 and now.runs and now.ready_s < _RECENT_S:
+        problem = f"k3s on this machine has restarted {now.restarts} times, most recently {now.ready_s:.0f} s ago"
+        yield Finding(problem, f"if that continues, {remedy}", is_advisory=True)
 
 
 def _drift(settings: Settings, k3s: K3s) -> Iterator[Finding]:

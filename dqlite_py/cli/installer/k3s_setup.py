@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from dqlite_py.cli.installer import k3s_migration, k3s_script, unit_steps
+from dqlite_py.cli.installer import k3s_health, k3s_migration, k3s_script, unit_steps
 from dqlite_py.cli.installer.choices import Activation, choose_activation
 from dqlite_py.cli.installer.credentials import has_variables, store_variables
 from dqlite_py.cli.installer.facts import Facts, K3sFacts
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 _PROXY_URL: Final = f"https://127.0.0.1:{PROXY_PORT}"
 _BOOTSTRAP_WAIT_S: Final = 300.0
 _POLL_INTERVAL_S: Final = 1.0
+_REMEDY: Final = "Fix the cause that `journalctl -u k3s` shows, and repeat the command"
 _ELECTION_WAIT_S: Final = 30.0
 _EXTENDED_LISTS: Final = ("disable", "tls-san")
 
@@ -100,8 +101,8 @@ def start(facts: Facts, k3s: K3s, settings: Settings, choices: K3sChoices) -> It
     is_forced |= facts.host.environment.get(k3s_script.FORCE_RESTART) == "true"
     yield unit_steps.restart(K3S_UNIT, _restart, partial(_inputs, k3s, layout), verb="restart", is_forced=is_forced)
     yield unit_steps.start(f"{ADDRESS_UNIT}.path")
-    check = partial(_require_bootstrapped, settings, choices.secret)
-    yield Step("check that k3s uses the datastore", check, is_change=False)
+    check = partial(_require_running, settings, choices.secret)
+    yield Step("check that k3s keeps running and uses the datastore", check, is_change=False)
     sync = partial(make_durable, k3s.server_directory.parent, k3s.server_directory)  # each may be a mount point
     yield Step("write k3s's data directory to the disk", sync, is_change=False)
     if _founds_cluster(facts, state) and settings.configured.value("snapshot-schedule"):
@@ -266,20 +267,23 @@ def _record_if_missing(settings: Settings, k3s: K3s) -> None:
         warn(f"k3s's shared settings were not recorded: {error}. Run `dqlite-py service install` later")
 
 
-def _require_bootstrapped(settings: Settings, secret: str) -> None:
-    """Without Type=notify, systemd reports k3s's start at once, so this waits while that process runs."""
+def _require_running(settings: Settings, secret: str) -> None:
+    """Without Type=notify, systemd reports k3s's start at once, and its first write may take long."""
     client, deadline_s = local_client(settings), time.monotonic() + _BOOTSTRAP_WAIT_S
-    show = partial(unit_steps.unit_property, K3S_UNIT)
-    process = show("MainPID")
-    while bootstrap_key(secret) not in client.read_state().bootstrap_keys:
-        if show("Type") == "notify" or process == "0" or show("MainPID") != process or time.monotonic() > deadline_s:
-            raise StartRefused(
-                reason="k3s has started, but has written nothing to this datastore; see `journalctl -u k3s`"
-            )
+    while not (problem := k3s_health.wait_until_running(K3S_UNIT)):
+        if bootstrap_key(secret) in client.read_state().bootstrap_keys:
+            return
+        if unit_steps.unit_property(K3S_UNIT, "Type") == "notify" or time.monotonic() > deadline_s:
+            raise StartRefused(reason=f"k3s has started, but has written nothing to this datastore. {_REMEDY}")
         time.sleep(_POLL_INTERVAL_S)
+    raise StartRefused(reason=f"{problem}. {_REMEDY}")
 
 
 def _restart() -> None:
-    say(f"Starting {K3S_UNIT} and waiting until it is ready (follow its log with 'journalctl -fu k3s')")
-    failure = f"{K3S_UNIT} failed to start; fix the cause that `journalctl -u k3s` shows, and repeat the command"
-    execute(["systemctl", "restart", K3S_UNIT], failure)
+    say(f"Starting {K3S_UNIT} and waiting until it keeps running (follow its log with 'journalctl -fu k3s')")
+    try:
+        execute(["systemctl", "restart", K3S_UNIT])
+    except StartRefused:
+        raise StartRefused(
+            reason=f"{K3S_UNIT} failed to start{k3s_health.describe_exit(K3S_UNIT)}. {_REMEDY}"
+        ) from None

@@ -13,6 +13,7 @@ from typing import Final
 
 import click
 
+from dqlite_py.cli.installer import k3s_health
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.k3s import K3S_UNIT, K3s, read_k3s
 from dqlite_py.cli.installer.k3s_bootstrap import prefer_datastore
@@ -96,7 +97,7 @@ class InstalledMachine:
         self._start(self.layout.unit)
 
     def finish(self, progress: Progress) -> None:
-        """Start k3s, which reports readiness when its API server works."""
+        """Start k3s, and wait until it keeps running."""
         if self.k3s and find_unit_file(VIRTUAL_IP_UNIT):  # its verdict on the holder was that of the old cluster
             systemctl("try-restart", "--no-block", VIRTUAL_IP_UNIT)
         if self.k3s and progress.was_k3s_running:
@@ -123,7 +124,7 @@ class InstalledMachine:
 
     def _start(self, unit: str) -> None:
         say(f"Starting {unit}; `journalctl -fu {unit}` shows its progress.")
-        failure = f"{unit} did not become ready, and systemd keeps retrying; `journalctl -u {unit}` shows why"
+        outlook = f"systemd keeps retrying; see `journalctl -u {unit}`"
         for attempt in count(1):
             try:
                 systemctl("start", unit)
@@ -132,7 +133,10 @@ class InstalledMachine:
                 if self.config.join.witness and unit == self.layout.unit:
                     self.wait("a second server, without which a witness cannot join", f"See `journalctl -u {unit}`.")
                 elif attempt == START_ATTEMPTS:
-                    raise StartRefused(reason=failure) from None
+                    cause = k3s_health.describe_exit(unit) if unit == K3S_UNIT else ""
+                    raise StartRefused(reason=f"{unit} did not become ready{cause}, and {outlook}") from None
+        if unit == K3S_UNIT and (problem := k3s_health.wait_until_running(unit)):
+            raise StartRefused(reason=f"{problem}; see `journalctl -u {unit}`")
         say(f"{unit} is ready.")
 
     def read_peers(self) -> Sequence[Peer]:
