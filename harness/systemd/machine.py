@@ -63,6 +63,7 @@ class SystemdMachine:
     def __init__(self, machine: Machine, name: str, packages: Path | None = None, source: str = "") -> None:
         self.path = machine.folder / "root"
         self.name = name
+        self.switch = f"{machine.space.rpartition('-')[0]}-switch"  # the network namespace of its bridge
         self._packages = packages
         self._source = source
         self._machine = machine

@@ -26,6 +26,7 @@ from typing import Final, NoReturn
 
 import pytest
 
+from harness.bucket import why_no_bucket
 from harness.machines import why_namespaces_unavailable
 from harness.preload import NoCompiler
 from harness.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unavailable
@@ -117,6 +118,12 @@ LOOP_DEVICES: Final = Requirement(
 USER_NAMESPACES: Final = Requirement("user-namespaces", _why_no_user_namespaces)
 NETWORK_NAMESPACES: Final = Requirement("network-namespaces", why_namespaces_unavailable)
 TUN_DEVICE: Final = Requirement("tun-device", why_no_slow_links)
+# The requirements of ``harness.systemd.uplink``, beyond those of its machines.
+UPLINK: Final = (
+    Requirement("s3-server", why_no_bucket),
+    program("nft", "nftables", also_in=["/usr/sbin"]),
+    program("tinyproxy", "tinyproxy-bin"),
+)
 
 
 def pytest_configure(config: pytest.Config) -> None:
