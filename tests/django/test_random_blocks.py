@@ -19,6 +19,7 @@ from django.db import OperationalError, connections, transaction  # noqa: E402
 import dqlite_py  # noqa: E402
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as  # noqa: E402
 from harness.processes import Cluster  # noqa: E402
+from harness.released import FIFTH  # noqa: E402
 from tests.kit.django_settings import configure  # noqa: E402
 from tests.kit.single_member import SingleMember  # noqa: E402
 
@@ -161,7 +162,7 @@ def test_a_block_sees_one_state_and_fails_only_if_it_must(tmp_path, seed):
 @pytest.mark.parametrize("released_members", [0, 2])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_block_sees_one_state_across_restarts_and_leader_changes(seed, released_members):
-    with Cluster(released_server(), 3) as cluster:
+    with Cluster(released_server(FIFTH), 3) as cluster:
 
         def fault(random):
             member, draw = random.choice(cluster.members), random.random()

@@ -12,6 +12,7 @@ import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, eventually
 from harness.products import Product
+from harness.released import PEERS
 from tests.backup.background_load import run_repeatedly
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.workload import Writers, assert_same_hash, assert_writes_durable
@@ -37,8 +38,9 @@ def test_a_rolling_upgrade_and_one_downgrade_lose_no_write() -> None:
 
 
 @pytest.mark.long
-def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write() -> None:
-    released = released_server()
+@pytest.mark.parametrize("commit", PEERS)
+def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write(commit: str) -> None:
+    released = released_server(commit)
     products = (CURRENT_SERVER, released, CURRENT_SERVER)
     upgrade_while_writing(released, [(number, to) for to in products for number in range(3)])
 

@@ -16,7 +16,7 @@ import dqlite_py
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, run
-from harness.released import COMMITS, EARLIEST, FIRST
+from harness.released import COMMITS, EARLIEST, FIRST, PEERS
 from tests.upgrade import driver_program, session_program
 
 pytestmark = pytest.mark.process
@@ -75,8 +75,9 @@ def test_the_first_driver_can_confirm_that_foreign_keys_are_enforced(todays_serv
         assert connection.execute("PRAGMA foreign_keys").fetchall() == [(0,)]
 
 
-def test_todays_driver_works_with_a_released_server() -> None:
-    with Cluster(released_server(), 1) as cluster:
+@pytest.mark.parametrize("commit", PEERS)
+def test_todays_driver_works_with_a_released_server(commit: str) -> None:
+    with Cluster(released_server(commit), 1) as cluster:
         assert_program_works(REPOSITORY, cluster.start().members[0], "app")
 
 

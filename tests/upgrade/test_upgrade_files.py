@@ -19,7 +19,7 @@ from harness.etcd_client import CHANNEL_OPTIONS
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import REPOSITORY, Cluster, ServerProcess, eventually, run
 from harness.products import Options, Product
-from harness.released import COMMITS, PREVIOUS
+from harness.released import COMMITS, FIFTH, PREVIOUS
 from tests.backup.archives import manifest_of, moment_between_writes, rewind_to, wait_archived, wait_recoverable
 from tests.kit.check import check
 from tests.kit.clients.sql_client import SqlClient
@@ -178,10 +178,10 @@ def test_snapshots_and_archived_changes_of_a_release_are_restored(tmp_path: Path
         assert content_of(cluster.start().members[0]) == written
 
 
-def test_compressed_changes_continue_the_archive_of_the_previous_release_which_ignores_them(tmp_path: Path) -> None:
+def test_compressed_changes_continue_the_archive_of_an_earlier_release_which_ignores_them(tmp_path: Path) -> None:
     folder, rewound = tmp_path / "backup", tmp_path / "rewound.zip"
     options = Options(extra=("--snapshot-changes=200ms", f"--snapshot-dir={folder}"))
-    with Cluster(released_server(PREVIOUS), 1, options=options) as cluster:
+    with Cluster(released_server(FIFTH), 1, options=options) as cluster:
         (member,) = cluster.start().members
         member.client.put(b"key", b"of the release")
         wait_recoverable(member, folder)
@@ -193,7 +193,7 @@ def test_compressed_changes_continue_the_archive_of_the_previous_release_which_i
         compressed = member.client.put(b"key", b"compressed").header.revision
         member.client.compact(compressed)
         eventually(lambda: rewind_to(folder, rewound).revision == compressed, "the compressed changes")
-    snapshot_command(released.source(PREVIOUS), "rewind", tmp_path / "old.zip", f"--dir={folder}")
+    snapshot_command(released.source(FIFTH), "rewind", tmp_path / "old.zip", f"--dir={folder}")
     assert manifest_of(tmp_path / "old.zip").revision == uncompressed
 
 

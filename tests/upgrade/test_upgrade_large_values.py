@@ -9,6 +9,7 @@ import pytest
 import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster
+from harness.released import FIFTH
 
 pytestmark = pytest.mark.process
 
@@ -16,7 +17,7 @@ INSERT, LARGE = "INSERT INTO t VALUES (?)", (bytes(3 << 20),)
 
 
 def test_a_large_value_is_written_under_a_leader_of_either_version() -> None:
-    with Cluster(released_server(), 2) as cluster:
+    with Cluster(released_server(FIFTH), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start().move_leader_to(old)

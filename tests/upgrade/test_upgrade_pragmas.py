@@ -9,6 +9,7 @@ import pytest
 import dqlite_py
 from harness.mixed_versions import CURRENT_SERVER, released_server, runs_as
 from harness.processes import Cluster
+from harness.released import FIFTH
 from tests.api.hrana.hrana_client import CLOSE, HranaStream
 
 pytestmark = pytest.mark.process
@@ -19,7 +20,7 @@ CAPITAL = "SELECT name FROM parent WHERE name LIKE 'A%'"
 
 
 def test_pragmas_take_effect_under_a_leader_of_either_version() -> None:
-    with Cluster(released_server(), 2) as cluster:
+    with Cluster(released_server(FIFTH), 2) as cluster:
         old, new = cluster.members
         runs_as(cluster, new, CURRENT_SERVER)
         cluster.start()

@@ -16,6 +16,7 @@ from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
 from harness.recovery import snapshot
+from harness.released import FIFTH
 from tests.backup.archives import wait_recoverable
 from tests.cli.key_restore.memory_cluster import run_printed, run_restore
 from tests.cli.key_restore.plain_keys import KEYS, endpoints, forget_history, values
@@ -129,10 +130,10 @@ def test_the_backups_of_another_cluster_are_used_only_on_request(tmp_path, capsy
     with Cluster(Dqlite(), 1) as servers:
         servers.start().members[0].client.put(b"a/1", b"theirs")
         snapshot("save", f"--dir={tmp_path}", endpoints(servers.members))
-    with Cluster(released_server(), 1) as servers:
+    with Cluster(released_server(FIFTH), 1) as servers:
         forget_history(client := servers.start().members[0].client)
         run = partial(run_restore, capsys, "--prefix=a/", endpoints(servers.members))
         assert (run(f"--dir={tmp_path}").code, values(client)) == (1, {})
         assert (run(tmp_path).code, values(client)) == (0, {b"a/1": b"theirs"})
-        client.delete(b"a/1")  # a server of the previous release reports no times
+        client.delete(b"a/1")  # a server of 0.5.0 reports no times
         assert run(f"--dir={tmp_path}").listed("restored") == ["a/1"]

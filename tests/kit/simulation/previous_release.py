@@ -1,4 +1,4 @@
-"""The replication layer of the previous release, loaded beside that of the checkout.
+"""The replication layer of the oldest release that can join the checkout's cluster, loaded beside the checkout's.
 
 Its Raft core, log, peer protocol and replica are the released code. SQLite's layer and the services
 are the checkout's, as are the types that they and the checkers exchange with a replica.
@@ -42,7 +42,7 @@ class _RenamingLoader(SourceFileLoader):
 @cache
 def _install() -> None:
     package = sys.modules[_PACKAGE] = ModuleType(_PACKAGE)
-    package.__path__ = [str(released.source() / "dqlite_py")]
+    package.__path__ = [str(released.source(released.OLDEST_PEER) / "dqlite_py")]
     sys.meta_path.insert(0, _RenamingLoader)
     for name in _SHARED_MODULES:
         sys.modules[f"{_PACKAGE}.{name}"] = import_module(f"dqlite_py.{name}")
