@@ -20,7 +20,8 @@ from typing import Any
 
 from dqlite_py.cli.failures import describe_failure, log_task_failure
 from dqlite_py.cli.logs import STDERR, flush_logs, reopen_logs, set_up_logging
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
+from dqlite_py.config import ServerConfig, load, parsing
+from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.loop.throttle import TENANT_THROTTLE
@@ -53,8 +54,7 @@ def run_server(config_file: str | None = None, check_config: str | None = None, 
 
     With ``check_config``, only validate the settings.
     """
-    paths = [os.environ.get(prefix + "CONFIG_FILE") for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX)]
-    path = next((one for one in (config_file, *paths) if one), None)
+    path = find_config_file(config_file, os.environ) or None
     given = {name.replace("_", "-"): value for name, value in flags.items()}
     in_file = read_settings_file(path) if path else {}
     config = load(given, os.environ, in_file)

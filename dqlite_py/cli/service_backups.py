@@ -18,6 +18,7 @@ from dqlite_py.backup import s3, snapshot_names, storage
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
 from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.config.inheritance import s3_variables
 from dqlite_py.errors import DqliteError
 from dqlite_py.system.escaping import printable
 
@@ -52,7 +53,7 @@ def service_backups() -> ServiceBackups | None:
 
     try:
         layout = Layout.of(os.environ.get(INSTANCE_VARIABLE, ""))
-        if not layout.flags_file.exists():
+        if not layout.flags_file.exists() or (os.geteuid() and os.access(layout.state, os.W_OK)):  # the service's user
             return None
         if os.geteuid() != 0:
             _say(f"Only root can find the backups and credentials of {layout.unit}.")
@@ -135,7 +136,7 @@ def with_credentials(location: str) -> str:
     if service is None or _bucket(location) not in map(_bucket, filter(s3.is_s3_url, service.locations)):
         return location
     has_own = not _CREDENTIALS.isdisjoint(os.environ) or os.path.exists(os.path.expanduser(_OWN_CREDENTIALS_FILE))
-    names = {name for name in service.variables if name.startswith("AWS_") and name not in os.environ}
+    names = {name for name in s3_variables(service.variables) if {name, name.swapcase()}.isdisjoint(os.environ)}
     if adopted := sorted(names - _CREDENTIALS if has_own else names):
         os.environ.update({name: service.variables[name] for name in adopted})
         _say(f"Using {', '.join(adopted)} of {service.unit}{', with your own credentials' if has_own else ''}.")

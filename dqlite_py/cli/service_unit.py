@@ -8,6 +8,7 @@ import pwd
 import re
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from glob import glob
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Final
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
 from dqlite_py.cli.unit_syntax import SPECIFIER, expand_variables, split_words, unquoted, written_command
+from dqlite_py.config.inheritance import s3_variables
 from dqlite_py.errors import StartRefused
 
 _PROPERTIES: Final = "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
@@ -117,6 +119,17 @@ def _loaded_command(name: str, written: list[str]) -> list[str]:
     return written
 
 
+def default_environment(user: pwd.struct_passwd) -> dict[str, str]:
+    """Return the variables that systemd gives every unit of a user. They include a proxy in DefaultEnvironment=."""
+    shared: list[str] = []
+    with suppress(StartRefused):  # systemd does not run
+        shared = systemctl("show-environment").splitlines()
+    pairs = (line.partition("=")[::2] for line in shared)
+    variables = s3_variables({name: value.removeprefix("$").strip("'") for name, value in pairs})
+    path = os.environ.get("PATH", os.defpath)
+    return variables | {"PATH": path, "HOME": user.pw_dir, "USER": user.pw_name, "LANG": "C.UTF-8"}
+
+
 def read_unit(name: str) -> SystemdUnit:
     """Return the installed unit; raise StartRefused if there is none, or it runs no server."""
     shown = dict(_show(name))
@@ -126,8 +139,7 @@ def read_unit(name: str) -> SystemdUnit:
             "`dqlite-py service install --cluster-init --restore PATH`"
         )
     user = pwd.getpwuid(_id_of(name, shown["User"] or "0", is_group=False))
-    defaults = {"PATH": os.environ.get("PATH", os.defpath), "HOME": user.pw_dir, "USER": user.pw_name}
-    words, environment = read_command(name, defaults | {"LANG": "C.UTF-8"})
+    words, environment = read_command(name, default_environment(user))
     program, flags = _split(name, words)
     primary = _id_of(name, shown["Group"], is_group=True) if shown["Group"] else user.pw_gid
     groups = [primary, *os.getgrouplist(user.pw_name, primary)]

@@ -30,6 +30,16 @@ ADDRESS_FILE = "address"
 """The address to which ``--follow-address`` last moved the member. It is replaced only when that address changes."""
 
 
+def default_data_directory(member_name: str) -> str:
+    """Return the data directory of a member without ``--data-dir``, relative to its working directory."""
+    return f"{member_name}.dqlite"
+
+
+def default_snapshot_directory(data_dir: str) -> str:
+    """Return the destination of a member without ``--snapshot-dir``. ``data_dir`` has its links resolved."""
+    return f"{data_dir}-snapshots"
+
+
 def followed_address(data_directory: str) -> str:
     """Return the address to which the member in this data directory last moved; "" if it never moved."""
     try:

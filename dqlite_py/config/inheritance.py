@@ -17,6 +17,8 @@ INHERITED_FLAGS: Final = (
     "|sql-([a-z]+-timeout|min-cpu-percent)|corrupt-check-time|page-check-rate|auth-token-ttl|bcrypt-cost|cluster-name"
 )
 PUBLIC_VARIABLES: Final = "AWS_((DEFAULT_)?REGION|ENDPOINT_URL(_S3)?|[A-Z]+_CHECKSUM_[A-Z]+|EC2_METADATA_DISABLED)"
+PROXY_VARIABLES: Final = "(?i:(https?|no)_proxy)"
+S3_VARIABLES: Final = rf"AWS_\w*|{PROXY_VARIABLES}"  # all that decide how a process reaches a bucket
 K3S_VERSION_FILE: Final = "/run/dqlite-py.k3s-version"  # k3s's unit writes it at each start
 
 
@@ -29,6 +31,11 @@ class Offer:
     variables: Mapping[str, str] = field(default_factory=dict)
     secret_names: Sequence[str] = ()  # the other variables for S3
     k3s_release: str = ""
+
+
+def s3_variables(environment: Mapping[str, str], names: str = S3_VARIABLES) -> dict[str, str]:
+    """Return the variables for S3 that have a value. ``names`` is the pattern of a subset."""
+    return {name: value for name, value in environment.items() if value and re.fullmatch(names, name)}
 
 
 def find_k3s_release(text: str) -> str:

@@ -72,7 +72,7 @@ def _load(
     listens = sources.find("listen-peer-urls") is not None
     values.update(_peer_urls_from_initial_cluster(values, listens=listens))
     values.update(_peer_urls_for_joining(values, listens=listens))
-    given_dir = values["data-dir"] or f"{values['name']}.dqlite"
+    given_dir = values["data-dir"] or data_directory.default_data_directory(values["name"])
     data_dir = data_directory.resolve_data_directory(given_dir) if checks_data_dir else os.path.realpath(given_dir)
     _require_backup_directories(values, data_dir)
     _refuse_ignored_recipients(sources, values)
@@ -150,7 +150,8 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
     if data_directory.has_member_data(data_dir):
         return
     if any(values[f"snapshot-{name}"] for name in ("dir", "schedule", "changes")):
-        data_directory.reject_file_as_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
+        place = values["snapshot-dir"] or data_directory.default_snapshot_directory(data_dir)
+        data_directory.reject_file_as_snapshot_directory(place)
     if values["snapshot-mirror"]:
         data_directory.reject_file_as_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
 

@@ -35,6 +35,12 @@ def flag_names() -> list[str]:
     return [*served, *(flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served)]
 
 
+def find_config_file(flag: str | None, environ: Mapping[str, str]) -> str:
+    """Return the path of the settings file that the flag or else a variable names, or ""."""
+    variables = (environ.get(f"{prefix}CONFIG_FILE") for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX))
+    return next(filter(None, (flag, *variables)), "")
+
+
 class SettingsFile(dict[str, Any]):
     """The content of a settings file, as a dict from flag name to value.
 

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.storage import FileMissing, SnapshotRefused
 from dqlite_py.config import ServerConfig
+from dqlite_py.config.data_directory import default_snapshot_directory
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.system.disk import OsDisk
@@ -69,7 +70,7 @@ def _destinations(config: ServerConfig) -> dict[str, str]:
     """Return a mapping from flag name to backup location: "snapshot-dir" first, then
     "snapshot-mirror" if it is set.
     """
-    places = {"snapshot-dir": config.snapshots.directory or f"{config.member.data_dir}-snapshots"}
+    places = {"snapshot-dir": config.snapshots.directory or default_snapshot_directory(config.member.data_dir)}
     if config.snapshots.mirror:
         places["snapshot-mirror"] = config.snapshots.mirror
     return places

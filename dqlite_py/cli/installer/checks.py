@@ -75,7 +75,7 @@ def _check_install(facts: Facts) -> None:
         if facts.service.saved:
             reason += f". To change single settings and keep the others, use `dqlite-py service set{layout.option}`"
         raise StartRefused(reason=reason)
-    joins = settings.flags.only("server|initial-cluster") and not settings.flags.is_on("cluster-init")
+    joins = settings.configured.values("server|initial-cluster") and not settings.configured.is_on("cluster-init")
     if joins and settings.uses_token_file and not (facts.request.token or facts.service.has_token_file):
         raise StartRefused(
             reason=f"--token is required to join a cluster; `dqlite-py service token{layout.option}` prints it on a "

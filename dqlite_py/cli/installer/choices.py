@@ -16,6 +16,7 @@ from dqlite_py.cli.installer.k3s import Datastore
 from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import REVISION_BUMP
 from dqlite_py.cli.installer.settings import Settings, revised
+from dqlite_py.config.inheritance import PROXY_VARIABLES, s3_variables
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.address_choice import choose_address, is_ip_address
 
@@ -103,12 +104,19 @@ def _translation(facts: Facts) -> Translation:
 def _variables(facts: Facts, settings: Settings, translation: Translation) -> dict[str, str]:
     if not settings.uses_bucket:
         return {}
-    given = {key: value for key, value in facts.host.environment.items() if re.fullmatch(r"AWS_\w*", key) and value}
+    given = s3_variables(facts.host.environment)
+    proxy = s3_variables(given, PROXY_VARIABLES)
+    if facts.command is Command.UPGRADE:  # that proxy is the package manager's
+        given = {name: value for name, value in given.items() if name not in proxy}
+    else:  # a stored variable in lowercase would outrank a given one in uppercase
+        given = {name.swapcase(): "" for name in proxy if name.swapcase() in settings.variables} | given
     known = {*settings.variables, *given}
+    known |= {name.swapcase() for name in known}
     known |= {"AWS_SESSION_TOKEN"} if "AWS_ACCESS_KEY_ID" in known else set()
     known |= {"AWS_ENDPOINT_URL_S3"} if "AWS_ENDPOINT_URL" in known else set()
     known |= {"AWS_REGION"} if "AWS_DEFAULT_REGION" in known else set()
-    defaults = {**facts.inheritance.variables, **translation.variables}
+    k3s_proxy = s3_variables(facts.k3s.variables, PROXY_VARIABLES) if facts.k3s and migration_of(facts) else {}
+    defaults = {**k3s_proxy, **facts.inheritance.variables, **translation.variables}
     return {key: value for key, value in defaults.items() if key not in known} | given
 
 
@@ -171,7 +179,7 @@ def _may_follow(facts: Facts, address: str) -> bool:
     """Addresses in ``--initial-cluster`` are fixed, unless the list was added to reconnect members that follow."""
     settings, listed = facts.settings, _listed_host(facts.settings)
     is_requested = settings.configured.is_on("follow-address")
-    is_declined = settings.configured.only("(no-)?follow-address") and not is_requested
+    is_declined = settings.configured.only("follow-address") and not is_requested
     if is_declined or not (_can_move(settings) and is_ip_address(address)):
         return False
     is_stale = is_ip_address(listed) and not facts.host.network.interface_with(listed)

@@ -6,17 +6,19 @@ import codecs
 import os
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.errors import StartRefused
+from dqlite_py.cli.go_flags import WrongFlag, as_options
+from dqlite_py.config.parsing import parse_bool
+from dqlite_py.errors import InvalidSetting, StartRefused
 
 # Patterns for the names of flags.
 RESTORE_FLAGS: Final = "restore(-[a-z]+)?|bump-revision|mark-compacted"  # they apply only to the first start
 CERTIFICATE_FLAGS: Final = "address|tls-san"  # they are saved, but the server does not get them
 FOLLOWING_FLAGS: Final = "follow-address|address-interface|exclude-addresses"  # the installer chooses them
-_FALSE: Final = ("false", "f", "0")
 
 
 def name_of(word: str) -> str:
@@ -69,12 +71,15 @@ class Flags:
         return [item.strip() for value in self.values(names) for item in value.split(",") if item.strip()]
 
     def is_on(self, name: str) -> bool:
-        """Return whether a boolean flag is present and not set to false."""
-        return bool(self.only(name)) and self.value(name).lower() not in _FALSE
+        """Return whether a boolean flag is on for the server. An invalid one is off; the validation reports it."""
+        with suppress(WrongFlag, InvalidSetting):
+            for option in as_options(self.only(either_form([name])).words, {name: True})[-1:]:
+                return parse_bool(name, option.partition("=")[2] or True)
+        return False
 
     def with_defaults(self, *words: str) -> Flags:
-        """Return these flags followed by those of ``words`` whose names are missing."""
-        return self.plus(word for word in words if not self.only(name_of(word)))
+        """Return these flags followed by those of ``words`` whose names are missing in either form."""
+        return self.plus(word for word in words if not self.only(either_form([name_of(word)])))
 
     def as_text(self) -> str:
         """Return the content of the file of saved flags, which every release reads."""

@@ -130,7 +130,7 @@ def _wanted(facts: Facts) -> Flags:
     # The installer's own default is no decision of the operator.
     given = [word for word in own if word in settings.saved or word not in settings.flags]
     wanted = offered.only(INHERITED_FLAGS if is_voting_server else TIMING_FLAGS)
-    wanted = wanted.without(either_form(name_of(word).removeprefix("experimental-") for word in given))
+    wanted = wanted.without(either_form(map(name_of, given)))
     if migration_of(facts) or (own.only("snapshot-schedule") and not own.value("snapshot-schedule")):
         wanted = wanted.without(BACKUP_FLAGS)  # embedded etcd's settings are translated, or backups are off
     is_elsewhere = own.value("snapshot-dir") not in ("", offered.value("snapshot-dir"))

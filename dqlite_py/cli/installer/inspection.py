@@ -154,8 +154,7 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
     must_install = not has_unit or k3s_script.script_copy(layout).exists() or (is_corrected and not _is_k3s_ready())
     config = read_k3s(before_installer=must_install)
     retired = k3s_migration.Migration(Datastore.ETCD, config.server_directory / "db", imports=True).retired_etcd
-    has_variables = not must_install and any(name.startswith(("K3S_", "INSTALL_K3S_")) for name in os.environ)
-    command, variables = read_command(K3S_UNIT) if has_variables else ([], {})
+    command, variables = ([], {}) if must_install else read_command(K3S_UNIT)
     return K3sFacts(
         config,
         is_untried=untried.exists(),

@@ -18,16 +18,16 @@ from urllib.parse import urlsplit
 from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags, read_text
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record
 from dqlite_py.cli.installer.membership import Identity, other_peer_urls, read_identity
-from dqlite_py.cli.installer.settings import Settings, read_variables, resolve
+from dqlite_py.cli.installer.settings import PREFIXES, Settings, read_variables, resolve
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.service_unit import SystemdUnit, find_unit_file, parse_exec_start, read_unit
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig, load
+from dqlite_py.config import Endpoint, ServerConfig, load
 from dqlite_py.config.data_directory import followed_address, has_member_data, last_peer_urls
+from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import StartRefused
 
 ONE_TIME_FLAGS: Final = f"{RESTORE_FLAGS}|force-new-cluster"  # a unit may still have them from an earlier start
 PROXY_CACHE_FILE: Final = "proxy.json"  # in the service's working directory
-_PREFIXES: Final = (ETCD_ENV_PREFIX, ENV_PREFIX)  # the later one takes precedence
 
 
 def is_installed(layout: Layout) -> bool:
@@ -43,13 +43,14 @@ def installed_settings(layout: Layout) -> Settings:
     """
     if not layout.flags_file.exists():
         raise not_installed(layout)
-    if unit := _usable_unit(layout):
+    if unit := usable_unit(layout):
         return unit_settings(layout, unit)
     settings = resolve(layout, saved_flags(layout), installed_address(layout))
     return _effective(settings, settings.flags, settings.variables, str(layout.state))
 
 
-def _usable_unit(layout: Layout) -> SystemdUnit | None:
+def usable_unit(layout: Layout) -> SystemdUnit | None:
+    """Return the service's unit with its drop-ins; None if it is missing, unreadable or invalid."""
     try:
         return read_unit(layout.unit) if find_unit_file(layout.unit) else None
     except PermissionError:  # only root can read the environment file, and a dry run needs no root
@@ -70,23 +71,12 @@ def unit_settings(layout: Layout, unit: SystemdUnit) -> Settings:
 
 def _effective(settings: Settings, flags: Flags, environment: Mapping[str, str], directory: str) -> Settings:
     """Return settings whose flags have each value that the server uses, once, and whose variables have none."""
-    values = {} if settings.config_file else _variable_settings(environment)  # a file replaces the variables
-    words = {name: f"--{name}={value}" for name, value in values.items() if name != "token"}
-    words |= {name_of(word): word for word in flags}
+    words = {name_of(word): word for word in replace(settings, flags=flags, variables=environment).configured}
     for name in ("data-dir", "snapshot-dir", "snapshot-mirror"):
         if (place := words.get(name, "").partition("=")[2]) and "://" not in place:
             words[name] = f"--{name}={Path(directory, place)}"
-    others = {key: value for key, value in environment.items() if not key.startswith(_PREFIXES)}
+    others = {key: value for key, value in environment.items() if not key.startswith(PREFIXES)}
     return replace(settings, flags=Flags(tuple(words.values())), variables=others)
-
-
-def _variable_settings(environment: Mapping[str, str]) -> dict[str, str]:
-    return {
-        key.removeprefix(prefix).lower().replace("_", "-"): value
-        for prefix in _PREFIXES
-        for key, value in environment.items()
-        if key.startswith(prefix) and value
-    }
 
 
 def _after_move(settings: Settings) -> Settings:
@@ -103,7 +93,7 @@ def _after_move(settings: Settings) -> Settings:
 
 def config_file_of(unit: SystemdUnit) -> str:
     """Return the absolute path of the configuration file that the unit's server reads, or ""."""
-    path = Flags(tuple(unit.flags)).value("config-file") or _variable_settings(unit.environment).get("config-file")
+    path = find_config_file(Flags(tuple(unit.flags)).value("config-file"), unit.environment)
     return os.path.join(unit.working_directory, path) if path else ""
 
 
@@ -131,8 +121,7 @@ def installed_identity(settings: Settings) -> Identity:
 
 def backup_destinations(settings: Settings) -> tuple[str, ...]:
     """Return the directory or bucket of the backups, and then any mirror. ``settings`` must be effective ones."""
-    first = settings.flags.value("snapshot-dir") or f"{os.path.realpath(settings.data_directory)}-snapshots"
-    return (first, *settings.flags.values("snapshot-mirror"))
+    return (settings.backup_directory, *settings.flags.values("snapshot-mirror"))
 
 
 def member_urls(settings: Settings) -> list[str]:

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dqlite_py.cli.installer import k3s_health, k3s_migration, k3s_script, unit_steps
+from dqlite_py.cli.installer.as_service import first_snapshot
 from dqlite_py.cli.installer.choices import Activation, choose_activation
 from dqlite_py.cli.installer.credentials import has_variables, store_variables
 from dqlite_py.cli.installer.facts import Facts, K3sFacts
-from dqlite_py.cli.installer.first_snapshot import first_snapshot
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import (
     DATASTORE_KEYS,

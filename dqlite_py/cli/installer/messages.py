@@ -41,7 +41,7 @@ def announce(facts: Facts, choices: Choices) -> None:
         say(f"This member moves from {facts.settings.address} to {settings.address}.")
     may_have_moved = facts.command is Command.UPGRADE  # it keeps the installed address, whichever the member has now
     if (
-        settings.flags.is_on("follow-address")
+        settings.configured.is_on("follow-address")
         and not may_have_moved
         and not facts.host.network.interface_with(settings.address)
     ):
@@ -184,7 +184,7 @@ def say_what_next(facts: Facts, settings: Settings) -> None:
         say(f"Clients connect to {settings.client_url}{files}.")
         if files:
             say("That key has full access. To give an application limited access, see docs/multi-tenancy.md.")
-        if settings.flags.is_on("cluster-init"):
+        if settings.configured.is_on("cluster-init"):
             say(f"To add a server, run this on its machine, with the TOKEN that `{layout.name} service token` prints:")
             say(f"  {me} --server {settings.client_url} --token TOKEN")
     if (migration := migration_of(facts)) and not facts.request.is_dry_run:

@@ -45,7 +45,7 @@ def server_paths(settings: Settings) -> ServerPaths:
     state, flags = settings.layout.state, settings.configured
     backups = [state / place for place in flags.values("snapshot-dir|snapshot-mirror") if "://" not in place]
     if not flags.value("snapshot-dir") and flags.values("snapshot-schedule|snapshot-changes"):
-        backups.append(Path(f"{resolved(settings.data_directory)}-snapshots"))
+        backups.append(Path(settings.backup_directory))
     files = [name for name in flags.items("log-outputs") if not re.fullmatch("default|stderr|stdout|/dev/.*", name)]
     files += [url.partition("://")[2] for url in flags.items("listen-[a-z-]+-urls") if url.startswith("unix")]
     outputs = [(state / name).parent for name in files]

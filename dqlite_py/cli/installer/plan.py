@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from dqlite_py.cli.installer import credentials, k3s_migration, k3s_script, k3s_setup, restore, unit_steps, units
+from dqlite_py.cli.installer.as_service import check_settings
 from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
@@ -18,14 +19,13 @@ from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS, name_o
 from dqlite_py.cli.installer.help_files import write_help
 from dqlite_py.cli.installer.inheritance import inherited_names
 from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
-from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout, Program
+from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout
 from dqlite_py.cli.installer.paths import prepare_paths, server_inputs, server_paths
 from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.start_record import reason_to_restart
 from dqlite_py.cli.installer.steps import (
     Step,
-    capture,
     delete,
     execute,
     is_skipped_by_policy,
@@ -81,7 +81,7 @@ def completion(facts: Facts, choices: Choices, k3s_choices: K3sChoices | None) -
         if (final := choose(facts).settings).flags.only("exclude-addresses") != settings.flags.only(
             "exclude-addresses"
         ):
-            if not final.flags.is_on("auto-restore"):
+            if not final.configured.is_on("auto-restore"):
                 final = replace(final, flags=final.flags.without(RESTORE_FLAGS))
             steps += _service_steps(facts, final, choices.activation)  # the virtual IP came from restored data
         steps += k3s_setup.start(facts, k3s, settings, k3s_choices)
@@ -120,10 +120,9 @@ def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iter
             lambda: prepare_paths(server_paths(settings), layout.name, is_upgrade=is_upgrade),
             is_change=False,
         )
-    check = partial(_check, settings, program, choices.variables)
     yield Step(
         "check the settings with `dqlite-py server --check-config`",
-        check,
+        partial(check_settings, settings, program, facts.settings.variables),
         is_needed=partial(_is_untested, facts, settings),
         is_change=False,
     )
@@ -134,13 +133,6 @@ def _is_untested(facts: Facts, settings: Settings) -> bool:
     if settings.command_line != facts.service.unit_flags or current_report().changes:
         return True
     return bool(reason_to_restart(settings.layout.unit, server_inputs(settings, facts.program), {}))
-
-
-def _check(settings: Settings, program: Program, variables: Mapping[str, str]) -> None:
-    os.chdir(settings.layout.state)  # relative paths must resolve as they do for the service
-    capture(
-        [program.command, "server", "--check-config", *settings.command_line], {**settings.environment, **variables}
-    )
 
 
 def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:

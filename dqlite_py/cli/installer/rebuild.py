@@ -28,6 +28,7 @@ from dqlite_py.cluster.machine_survey import survey_with_token
 from dqlite_py.cluster.presence import Lineage
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
+from dqlite_py.config.inheritance import s3_variables
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.pb import rpc_pb2
@@ -52,9 +53,7 @@ def read_backup(facts: Facts) -> Cluster:
     if missing_extras(settings, facts.host.optional_modules) or (os.path.isfile(path) and restore.foreign_format(path)):
         return Cluster()
     say(f"Checking {printable(path)}")
-    for name, value in settings.variables.items():
-        if name.startswith("AWS_"):
-            os.environ.setdefault(name, value)
+    os.environ.update(s3_variables(settings.variables))
     flags = {name_of(word): word.partition("=")[2] for word in settings.configured.only("restore(-[a-z]+)?|data-dir")}
     source = build_restore_source(load({**flags, "cluster-init": True}, {}, {}), path)
     # TMPDIR may be in memory, and the data's disk needs this space anyway.

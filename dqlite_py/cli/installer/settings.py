@@ -8,6 +8,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -17,12 +18,13 @@ from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, Flags, name_of, rea
 from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, known_services
 from dqlite_py.cli.service_unit import parse_environment
 from dqlite_py.cluster.ca_names import is_managed
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, load
-from dqlite_py.config.data_directory import has_member_data
+from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, MemberConfig, flag_names, load
+from dqlite_py.config.data_directory import default_data_directory, default_snapshot_directory, has_member_data
+from dqlite_py.config.sources import SettingSources, find_config_file
 from dqlite_py.errors import StartRefused
 
 INSTANCE_PORT_STEP: Final = 100
-_PREFIXES: Final = (ENV_PREFIX, ETCD_ENV_PREFIX)
+PREFIXES: Final = (ENV_PREFIX, ETCD_ENV_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +43,10 @@ class Settings:
 
     @property
     def configured(self) -> Flags:
-        """The server's settings, including those that the environment file sets."""
-        return _as_flags(self.variables).plus(self.flags)
+        """The settings as the server reads them from all sources: each one once, as ``--name=value``."""
+        # A configuration file replaces the variables.
+        variables = (item for item in self.variables.items() if item[0].startswith(PREFIXES) and not self.config_file)
+        return _interpret(self.flags, tuple(variables))
 
     @property
     def command_line(self) -> Flags:
@@ -50,14 +54,16 @@ class Settings:
         return Flags((f"--config-file={self.config_file}",)) if self.config_file else self.flags
 
     @property
-    def environment(self) -> dict[str, str]:
-        """The variables for a command that must see the same settings as the service."""
-        return {key: value for key, value in os.environ.items() if not key.startswith(_PREFIXES)} | {**self.variables}
-
-    @property
     def data_directory(self) -> Path:
         """The absolute path of the data directory, which may be a symbolic link."""
-        return self.layout.state / (self.flags.value("data-dir") or f"{self.flags.value('name') or 'default'}.dqlite")
+        name = self.configured.value("name") or MemberConfig().name
+        return self.layout.state / (self.configured.value("data-dir") or default_data_directory(name))
+
+    @property
+    def backup_directory(self) -> str:
+        """The directory or bucket of the backups, if the server makes any."""
+        default = default_snapshot_directory(os.path.realpath(self.data_directory))
+        return self.configured.value("snapshot-dir") or default
 
     @property
     def has_data(self) -> bool:
@@ -67,7 +73,7 @@ class Settings:
     @property
     def is_witness(self) -> bool:
         """Whether the member only votes."""
-        return self.flags.is_on("witness")
+        return self.configured.is_on("witness")
 
     @property
     def uses_token_file(self) -> bool:
@@ -94,7 +100,7 @@ class Settings:
     @property
     def client_url(self) -> str:
         """The URL at which other machines reach this server."""
-        return [*self.flags.items("advertise-client-urls"), self.url("https", self.port)][0]
+        return [*self.configured.items("advertise-client-urls"), self.url("https", self.port)][0]
 
     @property
     def local_url(self) -> str:
@@ -116,7 +122,7 @@ def resolve(layout: Layout, saved: Flags, address: str = "") -> Settings:
     ``address`` applies unless the flags have one. Raises StartRefused and InvalidSetting.
     """
     variables = read_variables(layout)
-    config_file = _as_flags(variables).plus(saved).value("config-file")
+    config_file = find_config_file(saved.value("config-file"), variables)
     flags = _read_config_file(config_file) if config_file else saved.without(CERTIFICATE_FLAGS)
     settings = Settings(layout, saved, flags, variables, config_file, port=_choose_port(layout, flags))
     settings = replace(settings, signs_certificates=_signs_certificates(settings), host_name=socket.gethostname())
@@ -158,9 +164,16 @@ def validate(settings: Settings) -> None:
         load(values, settings.variables, {}, checks_data_dir=os.geteuid() == 0)  # a dry run needs no root
 
 
-def _as_flags(variables: Mapping[str, str]) -> Flags:
-    matches = ((re.fullmatch(f"(?:{'|'.join(_PREFIXES)})([A-Z_]+)", key), value) for key, value in variables.items())
-    return Flags(tuple(f"--{one[1].lower().replace('_', '-')}={value}" for one, value in matches if one and value))
+@lru_cache(maxsize=64)  # the function is pure
+def _interpret(flags: Flags, variables: tuple[tuple[str, str], ...]) -> Flags:
+    """Apply the server's own rules for negations, repetitions, aliases and the precedence of sources."""
+    given, is_switch = {}, commands_flags()
+    for word in flags:
+        with suppress(WrongFlag):  # ``validate`` reports it
+            given |= {name_of(option): option.partition("=")[2] for option in as_options([word], is_switch)}
+    sources = SettingSources(given, dict(variables), {})
+    found = ((name, sources.find(name)) for name in flag_names() if name != "token")
+    return Flags(tuple(f"--{name}={one.value}" for name, one in found if one))
 
 
 def _read_config_file(path: str) -> Flags:
@@ -225,7 +238,9 @@ def _with_defaults(settings: Settings) -> Flags:
     entries = dict(entry.partition("=")[::2] for entry in flags.items("initial-cluster"))
     if own := re.fullmatch(r"(\w+)://.*:(\d+)/?", entries.get(flags.value("name") or settings.host_name, "")):
         peer, peer_port = own[1], int(own[2])
-    if not flags.only("initial-cluster") or flags.is_on("follow-address"):  # a move outdates the listed URL
+    if not flags.only("initial-cluster") or settings.configured.is_on(
+        "follow-address"
+    ):  # a move outdates the listed URL
         defaults.append(f"--listen-peer-urls={peer}://{everywhere}:{peer_port}")
         defaults.append(f"--initial-advertise-peer-urls={settings.url(peer, peer_port)}")
     defaults.append("--watch-progress-notify-interval=5s")  # kube-apiserver's watch caches need this

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from stat import S_IMODE
+from typing import Any
 
 from dqlite_py.cli.installer.debian_policy import POLICY_PROGRAM, is_forbidden
 from dqlite_py.cli.installer.durability import sync_installation
@@ -118,16 +119,18 @@ def execute(
         raise StartRefused(reason=failure or f"`{shlex.join(words)}` failed with exit code {code}")
 
 
-def capture(words: Sequence[str], environment: Mapping[str, str] | None = None) -> str:
-    """Run a command and return its output. Raises StartRefused with its error message if it fails."""
-    done = subprocess.run(  # noqa: S603
-        words, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
-    )
+def capture(words: Sequence[str], on_warning: Callable[[str], object] = warn, **options: Any) -> str:
+    """Run a command with ``options`` for ``subprocess.run``, and return its output.
+
+    Raises StartRefused with its error message if it fails.
+    """
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, **options)  # noqa: S603
     if done.returncode:
         message = done.stderr.strip().removeprefix("dqlite-py: ")
         raise StartRefused(reason=message or f"`{shlex.join(words)}` failed with exit code {done.returncode}")
-    sys.stderr.write(done.stderr)
-    return done.stdout
+    for line in done.stderr.splitlines():
+        on_warning(line.removeprefix("warning: "))
+    return str(done.stdout)
 
 
 def run(*words: str, failure: str = "") -> Step:

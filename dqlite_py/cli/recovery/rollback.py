@@ -24,6 +24,7 @@ from dqlite_py.cli.recovery import site_settings
 from dqlite_py.cli.recovery.decisions import Announcement, Operation, Progress
 from dqlite_py.cli.recovery.machine import InstalledMachine
 from dqlite_py.cli.recovery.server_command import ServerCommand
+from dqlite_py.config.inheritance import S3_VARIABLES, s3_variables
 from dqlite_py.errors import StartRefused
 from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX
 from dqlite_py.server.reset_command import format_utc
@@ -182,13 +183,10 @@ class Rollback:
 
 def _adopt_storage_variables(environment: Mapping[str, str]) -> None:
     """Make this process reach buckets exactly as the server will."""
-
-    def applies(name: str) -> bool:
-        return name.startswith("AWS_") or name == "HOME" or name.lower().endswith("_proxy")
-
-    for name in [*filter(applies, os.environ)]:
+    names = f"{S3_VARIABLES}|HOME"
+    for name in s3_variables(os.environ, names):
         del os.environ[name]
-    os.environ.update({name: value for name, value in environment.items() if applies(name)})
+    os.environ.update(s3_variables(environment, names))
 
 
 def _locate(source: str, places: Sequence[str]) -> str:
