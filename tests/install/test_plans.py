@@ -129,7 +129,7 @@ def test_a_reinstalled_package_starts_only_services_that_had_a_unit(
 def test_a_service_with_auto_restore_keeps_its_key_and_revision_bump(settings: Settings, tmp_path: Path) -> None:
     layout, key = settings.layout, tmp_path / "key"
     key.touch()
-    words = {f"--restore-identity={key}", "--bump-revision=1000", "--mark-compacted"}
+    words = {f"--restore-identity={key}", "--bump-revision=1000", "--mark-compacted=true"}
     flags = Flags((*FOUNDER, "--auto-restore", f"--snapshot-dir={tmp_path}", "--snapshot-schedule=@daily", *words))
     layout.flags_file.write_text(flags.as_text())
     planned, _ = restore.use_copies(resolve(layout, flags), PROGRAM, ())  # a copy is deleted after the first start

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from typing import Final
 from urllib.parse import urlsplit
@@ -12,7 +13,7 @@ from dqlite_py.cli.installer.choices import Choices, choose
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.dependencies import missing_extras
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
-from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, either_form, name_of
+from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, SOURCE_FLAGS, either_form, name_of
 from dqlite_py.cli.installer.k3s import bootstrap_key, derived_secret
 from dqlite_py.cli.installer.k3s_checks import check_fit, check_k3s
 from dqlite_py.cli.installer.k3s_migration import UNFINISHED
@@ -32,9 +33,7 @@ def check(facts: Facts) -> Choices:
     elif facts.command is Command.SET:
         _check_set(facts)
     _check_directories(facts)
-    for name, path in restore.local_sources(facts.settings).items():
-        if path in facts.host.unreadable_paths:
-            raise StartRefused(reason=f"--{name}: cannot read {path}")
+    _check_restore(facts)
     if facts.sets_up_k3s:
         check_k3s(facts)
     choices = choose(facts)
@@ -62,6 +61,28 @@ def _check_directories(facts: Facts) -> None:
     for directory, remedy in remedies.items():
         if directory in facts.host.read_only_directories:
             raise StartRefused(reason=f"cannot write to {directory}; {remedy}, and repeat the command")
+
+
+def _check_restore(facts: Facts) -> None:
+    """A member with data accepts only the repetition of the command that restored it."""
+    if not facts.idle_restore_flags:
+        for name, path in restore.local_sources(facts.settings).items():
+            if path in facts.host.unreadable_paths:
+                raise StartRefused(reason=f"--{name}: cannot read {path}")
+        return
+    given, earlier, option = (
+        facts.idle_restore_flags.only(SOURCE_FLAGS),
+        facts.service.restored,
+        facts.settings.layout.option,
+    )
+    if given.value("restore") and {*map(os.path.normpath, given)} != {*map(os.path.normpath, earlier)}:
+        origin = f", which came from {shlex.join(earlier)}" if earlier else ""
+        raise StartRefused(
+            reason=f"--restore would have no effect, because this member has data{origin}. Nothing was changed. To "
+            f"roll its cluster back, run `dqlite-py service restore{option} {shlex.quote(given.value('restore'))}`. To "
+            f"rebuild it, delete its data and local backups with `dqlite-py service uninstall{option} --data`, and "
+            "repeat this command. To keep the data, omit --restore"
+        )
 
 
 def _check_install(facts: Facts) -> None:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.etcd_settings import Translation, translate
 from dqlite_py.cli.installer.facts import Command, Facts
-from dqlite_py.cli.installer.flags import name_of
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, name_of
 from dqlite_py.cli.installer.k3s import Datastore
 from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import REVISION_BUMP
@@ -48,7 +48,7 @@ def choose(facts: Facts) -> Choices:
     """Return the choices. Raises StartRefused if the machine's address is in doubt."""
     settings, translation = facts.settings, _translation(facts)
     if not settings.config_file:
-        saved = settings.saved.plus(translation.flags)
+        saved = settings.saved.plus(translation.flags).without(RESTORE_FLAGS if facts.idle_restore_flags else "")
         if facts.request.k3s and not settings.configured.only("snapshot-schedule"):
             saved = saved.with_defaults(DEFAULT_BACKUPS)
         if _gets_default_history(facts):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import subprocess
 from collections.abc import Collection, Mapping
@@ -57,6 +58,14 @@ def find_modules(program: Program, *modules: str) -> frozenset[str]:
     code = "import importlib.util as u, sys; print(*filter(u.find_spec, sys.argv[1:]))"
     done = subprocess.run([program.python, "-I", "-c", code, *modules], capture_output=True, text=True, check=False)  # noqa: S603
     return frozenset(done.stdout.split())
+
+
+def has_other_code(program: Program) -> bool:
+    """Return whether this process runs from a source whose modules differ from those installed in ``program``."""
+    own = Path(dqlite_py.__file__).parent
+    installed = next(program.prefix.glob("lib/*/*-packages/dqlite_py/cli"), own / "cli").parent
+    names = [path.relative_to(own) for path in own.rglob("*.py")] if installed != own else []
+    return any(filecmp.cmpfiles(own, installed, names, shallow=False)[1:])
 
 
 def install_extra(program: Program, extra: Extra, environment: Mapping[str, str]) -> Step:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.etcd_settings import EtcdFiles
-from dqlite_py.cli.installer.flags import Flags
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags
 from dqlite_py.cli.installer.k3s import K3s
 from dqlite_py.cli.installer.k3s_migration import Migration
 from dqlite_py.cli.installer.layout import Program
@@ -64,6 +64,8 @@ class Service:
     is_joining: bool = False  # a join was interrupted
     was_removed_with_package: bool = False
     inherited_names: tuple[str, ...] = ()  # those of the inherited flags that this run keeps
+    restored: Flags = field(default_factory=Flags)  # the flags that selected the backup from which its data came
+    own_k3s_names: tuple[str, ...] = ()  # the shared settings that the operator has or had in this machine's files
     k3s_secrets: tuple[str, ...] = field(default=(), repr=False)  # its own copies of k3s's tokens
 
     @property
@@ -157,6 +159,12 @@ class Facts:
         return bool(self.k3s and self.sets_up_k3s and not self.k3s.config.stored_secret())
 
     @property
+    def has_new_k3s_on_old_data(self) -> bool:
+        """Whether that k3s meets the data of an earlier one, which this member had before the run."""
+        is_member = self.service.has_data and not self.service.is_joining
+        return self.has_new_k3s and is_member and bool(self.cluster.k3s and self.cluster.k3s.bootstrap_keys)
+
+    @property
     def unfinished_migration(self) -> Migration | None:
         """The recorded migration, if it was interrupted."""
         migration = self.k3s.migration if self.k3s else None
@@ -167,6 +175,12 @@ class Facts:
         """Whether this run creates the datastore of k3s from a backup that its flags name."""
         is_restore = bool(self.settings.saved.value("restore")) and not self.settings.config_file
         return self.sets_up_k3s and is_restore and not self.service.has_data
+
+    @property
+    def idle_restore_flags(self) -> Flags:
+        """The given flags of a restore, if the server would ignore them because it has data."""
+        is_idle = self.service.has_data and not self.settings.configured.is_on("auto-restore")
+        return self.request.flags.only(RESTORE_FLAGS) if is_idle else Flags()
 
     @property
     def sets_up_k3s(self) -> bool:

@@ -17,6 +17,7 @@ from dqlite_py.errors import InvalidSetting, StartRefused
 
 # Patterns for the names of flags.
 RESTORE_FLAGS: Final = "restore(-[a-z]+)?|bump-revision|mark-compacted"  # they apply only to the first start
+SOURCE_FLAGS: Final = "restore(?!-identity)(-[a-z]+)?"  # those among them that select the restored state
 CERTIFICATE_FLAGS: Final = "address|tls-san"  # they are saved, but the server does not get them
 FOLLOWING_FLAGS: Final = "follow-address|address-interface|exclude-addresses"  # the installer chooses them
 

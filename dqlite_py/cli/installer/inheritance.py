@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from os.path import normpath
 from typing import Final
 
 from dqlite_py.cli.installer.dependencies import S3
@@ -102,18 +103,18 @@ def _with(facts: Facts, words: list[str], omitted: Mapping[str, str]) -> Facts:
 def _unsafe(facts: Facts, taken: Flags, omitted: Mapping[str, str]) -> dict[str, str]:
     """Return the flags that would do harm without the omitted or overridden ones, each with the reason.
 
-    A server applies its retention to all backups in a shared destination, and a bucket's policy could fill a disk.
+    A server applies its retention to all backups in a destination, and any given one may be shared under another
+    name. The cluster's policy is therefore dropped only for the default directory, whose disk it could fill.
     """
     offered, inherited = _offered(facts), facts.inheritance.flags
     own = Flags(tuple(word for word in facts.settings.configured if word not in inherited))
     reason = next((omitted[word] for word in Flags(tuple(omitted)).only(f"snapshot-(dir|recipients)|{_RETENTION}")), "")
-    for word in own.only(f"snapshot-dir|{_RETENTION}"):
+    for word in own.only(_RETENTION):
         reason = reason or ("" if word in offered else f"this machine has another --{name_of(word)}")
     if not reason:
         return {}
-    shares_destination = any(word in offered for word in own.only(DESTINATION_FLAGS))
-    is_moved = own.only("snapshot-dir") or offered.only("snapshot-dir")
-    policy = "" if shares_destination else f"|{_RETENTION}" + "|snapshot-changes" * bool(is_moved)
+    policy = f"|{_RETENTION}" + "|snapshot-changes" * bool(offered.only("snapshot-dir"))
+    policy *= not own.values(DESTINATION_FLAGS)
     return dict.fromkeys(taken.only(DESTINATION_FLAGS + policy), reason)
 
 
@@ -133,7 +134,7 @@ def _wanted(facts: Facts) -> Flags:
     wanted = wanted.without(either_form(map(name_of, given)))
     if migration_of(facts) or (own.only("snapshot-schedule") and not own.value("snapshot-schedule")):
         wanted = wanted.without(BACKUP_FLAGS)  # embedded etcd's settings are translated, or backups are off
-    is_elsewhere = own.value("snapshot-dir") not in ("", offered.value("snapshot-dir"))
+    is_elsewhere = normpath(own.value("snapshot-dir")) not in (".", normpath(offered.value("snapshot-dir")))
     if is_elsewhere or own.only("snapshot-changes|snapshot-history"):
         wanted = wanted.without("snapshot-changes|snapshot-history")
     if own.value("auto-compaction-mode") not in ("", offered.value("auto-compaction-mode") or "periodic"):
@@ -188,6 +189,16 @@ def omission_warnings(facts: Facts) -> Iterator[str]:
         names = ", ".join(f"--{name_of(word)}" for word in group)
         why = "; ".join(dict.fromkeys(reasons[one] for one in group))
         yield f"this server does not inherit {names}: {why}. To use the cluster's values later, run `{' '.join(words)}`"
+
+
+def mount_warnings(facts: Facts) -> Iterator[str]:
+    """Yield a warning for each given destination that is on a mount for the other servers, but not here."""
+    offer = facts.cluster.offer or Offer()
+    for name in facts.cluster.unmounted_destinations if facts.cluster.offer else ():
+        point = offer.mount_points[name]
+        for place in map(normpath, facts.settings.configured.values(DESTINATION_FLAGS)):
+            if place == normpath(offer.flags[name]) or f"{place}/".startswith(f"{point}/"):
+                yield f"{point} is not mounted here, unlike on another server, so the backups in {place} stay local"
 
 
 def inherited_names(facts: Facts) -> list[str]:

@@ -14,7 +14,7 @@ from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.dependencies import EXTRAS, find_modules
 from dqlite_py.cli.installer.etcd_settings import read_etcd_files
 from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts, Service
-from dqlite_py.cli.installer.flags import Flags, either_form, name_of, read_text
+from dqlite_py.cli.installer.flags import SOURCE_FLAGS, Flags, either_form, name_of, read_text
 from dqlite_py.cli.installer.help_files import installed_shells
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.k3s_choices import migration_of
@@ -105,11 +105,15 @@ def _read_service(settings: Settings, saved: Flags) -> Service:
     records_peers = has_data and saved.is_on("cluster-init") and layout.record_file.exists()
     cluster_id = _unless_damaged("cluster ID", membership.own_cluster_id, settings) if has_data else 0
     peer_urls = _unless_damaged("list of peers", membership.other_peer_urls, settings) if records_peers else None
-    recorded_flags = Flags(tuple(read_record(layout.record_file).get("following", ())))
+    record = read_record(layout.record_file)
+    # Before 0.7.0, only the saved flags named the backup.
+    restored = Flags(tuple(record.get("restored") or read_text(layout.flags_file).splitlines())).only(SOURCE_FLAGS)
     return Service(
         saved=saved,
         has_unit=layout.unit_file.exists(),
-        unit_flags=installed.installed_command(layout)[1] or recorded_flags,
+        unit_flags=installed.installed_command(layout)[1] or Flags(tuple(record.get("following", ()))),
+        restored=restored,
+        own_k3s_names=tuple(record.get("k3s_settings", ())),
         cluster_id=cluster_id or 0,
         is_identity_damaged=has_data and not cluster_id,
         token=_unless_damaged("current token", credentials.stored_token, settings) or "",
@@ -154,7 +158,9 @@ def _read_k3s(request: Request, layout: Layout, service: Service) -> K3sFacts | 
     must_install = not has_unit or k3s_script.script_copy(layout).exists() or (is_corrected and not _is_k3s_ready())
     config = read_k3s(before_installer=must_install)
     retired = k3s_migration.Migration(Datastore.ETCD, config.server_directory / "db", imports=True).retired_etcd
-    command, variables = ([], {}) if must_install else read_command(K3S_UNIT)
+    has_variables = any(name.startswith(("K3S_", "INSTALL_K3S_")) for name in os.environ)
+    is_read = not must_install and (has_variables or config.datastore in (Datastore.SQLITE, Datastore.ETCD))
+    command, variables = read_command(K3S_UNIT) if is_read else ([], {})
     return K3sFacts(
         config,
         is_untried=untried.exists(),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
 from dqlite_py.cli.installer.arguments import NO_VIRTUAL_IP
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Facts
-from dqlite_py.cli.installer.k3s import Datastore, K3s, bootstrap_key, derived_secret, secret_of
+from dqlite_py.cli.installer.k3s import Datastore, K3s, Rank, bootstrap_key, derived_secret, secret_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND, Migration
 from dqlite_py.cli.installer.shared_settings import (
     RECORD_COMMAND,
@@ -19,6 +20,12 @@ from dqlite_py.cli.installer.shared_settings import (
     own_settings,
 )
 from dqlite_py.errors import StartRefused
+
+OLD_DATA_ADVICE: Final = (
+    "this k3s is new, but the datastore holds an existing cluster, whose objects and certificates it takes over. To "
+    "start over instead, run `k3s-uninstall.sh` and `dqlite-py service uninstall --data` on every server, which "
+    "deletes all data and local backups, and then install with --cluster-init"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,13 +61,34 @@ def choose_virtual_ip(facts: Facts) -> str:
 def choose_k3s(facts: Facts, k3s: K3s, address: str) -> K3sChoices:
     """Return the choices. Raises StartRefused if the machine does not fit the cluster, as far as that is known."""
     state = facts.cluster.k3s or K3sState()
-    secret, record = _secret(facts, k3s, state), _record(facts, k3s, state)
-    inherited = inherited_settings(k3s, own_settings(k3s) if record is None else record)
-    warnings = list(_compare(facts, k3s.with_drop_in(inherited), record, address))
+    try:
+        secret, record = _secret(facts, k3s, state), _record(facts, k3s, state)
+        inherited = inherited_settings(k3s, own_settings(k3s) if record is None else record)
+        warnings = list(_compare(facts, k3s.with_drop_in(inherited), record, address))
+    except StartRefused as error:
+        if facts.has_new_k3s_on_old_data:
+            raise StartRefused(reason=f"{error.reason}. Note that {OLD_DATA_ADVICE}") from None
+        raise
+    if names := ", ".join(sorted(inherited.keys() & facts.service.own_k3s_names)):
+        warnings.append(
+            f"k3s still runs with the cluster's {names}, which this machine's files no longer set. To remove that "
+            f"from the cluster, run `{RECORD_COMMAND}`"
+        )
     if secret_of(facts.host.environment.get("K3S_TOKEN", "")) not in ("", secret):
         why = f"{k3s.token_origin} sets another" if k3s.configured_secret() else "it does not fit the datastore"
         warnings.append(f"the token in K3S_TOKEN is not used, because {why}")
     return K3sChoices(secret, inherited, record, tuple(warnings))
+
+
+def own_k3s_names(facts: Facts) -> list[str]:
+    """Return the shared settings that the operator's files have, or have had while the cluster's record has them.
+
+    Those on k3s's command line do not count, because k3s's script drops them by accident.
+    """
+    k3s = facts.k3s.config.without_drop_in() if facts.k3s else None
+    in_files = {one.name for one in k3s.settings if one.rank is not Rank.FLAG} & {*own_settings(k3s)} if k3s else set()
+    state, earlier = facts.cluster.k3s, {*facts.service.own_k3s_names} if facts.service.has_data else set()
+    return sorted(in_files | (earlier & {*(state.record or ())} if state else earlier))
 
 
 def recorded_form(k3s: K3s, virtual_ip: str) -> dict[str, str]:
@@ -121,7 +149,8 @@ def _record(facts: Facts, k3s: K3s, state: K3sState) -> Mapping[str, str] | None
         raise StartRefused(reason="--record-k3s-settings is for a server of the cluster; join without it")
     is_sole_founder = not (state.bootstrap_keys or _joins(facts) or facts.settings.listed_peer_urls)
     if facts.request.records_k3s_settings or is_sole_founder:
-        return recorded_form(k3s, virtual_ip)
+        removed = {*facts.service.own_k3s_names} - {*own_settings(k3s.without_drop_in())}
+        return {name: value for name, value in recorded_form(k3s, virtual_ip).items() if name not in removed}
     if state.record is None:
         return recorded_form(k3s, virtual_ip) if may_change or not state.bootstrap_keys else None
     if not may_change and state.record.get(VIRTUAL_IP, virtual_ip) != virtual_ip:

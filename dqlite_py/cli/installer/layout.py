@@ -83,10 +83,11 @@ class Layout:
         commands = os.environ.get("INSTALL_DQLITE_PY_BIN_DIR") or record.get("commands", usual.command_directory)
         return cls(instance, Path(units).absolute(), Path(commands).absolute(), record.get("port"))
 
-    def record(self, port: int, address: str, following_flags: Sequence[str]) -> str:
-        """Return the content of ``record_file``."""
+    def record(self, port: int, address: str, following_flags: Sequence[str], **lists: Sequence[str]) -> str:
+        """Return the content of ``record_file``. Empty ``lists`` are left out."""
         fields = {"units": str(self.unit_directory), "commands": str(self.command_directory), "port": port}
-        return json.dumps(fields | {"address": address, "following": following_flags}) + "\n"
+        fields |= {"address": address, "following": following_flags}
+        return json.dumps(fields | {name: items for name, items in lists.items() if items}) + "\n"
 
     @property
     def name(self) -> str:

@@ -13,8 +13,8 @@ from dqlite_py.cli.installer.choices import DEFAULT_HISTORY, Choices
 from dqlite_py.cli.installer.etcd_settings import etcd_setting_names
 from dqlite_py.cli.installer.facts import Command, Contact, Facts, K3sFacts
 from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, name_of
-from dqlite_py.cli.installer.inheritance import omission_warnings
-from dqlite_py.cli.installer.k3s_choices import K3sChoices, choose_virtual_ip, migration_of
+from dqlite_py.cli.installer.inheritance import mount_warnings, omission_warnings
+from dqlite_py.cli.installer.k3s_choices import OLD_DATA_ADVICE, K3sChoices, choose_virtual_ip, migration_of
 from dqlite_py.cli.installer.k3s_migration import UNDO_COMMAND
 from dqlite_py.cli.installer.k3s_script import SKIP_DOWNLOAD, release_warnings, variable_warnings
 from dqlite_py.cli.installer.k3s_token import join_token
@@ -37,6 +37,8 @@ def announce(facts: Facts, choices: Choices) -> None:
             warn(f"the new flags remove the saved setting {shlex.quote(word)}")
         elif word not in replacements.words:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
+    if idle := facts.idle_restore_flags:
+        warn(f"nothing is restored, because this member has data; it ignores {shlex.join(idle)}")
     if facts.service.has_data and facts.settings.address not in ("", settings.address):
         say(f"This member moves from {facts.settings.address} to {settings.address}.")
     may_have_moved = facts.command is Command.UPGRADE  # it keeps the installed address, whichever the member has now
@@ -69,7 +71,7 @@ def announce_inheritance(facts: Facts) -> None:
             "This server inherits no backup or tuning settings, which needs a running server of 0.6.0 or later with "
             f"the installer's certificates. Compare {facts.settings.layout.flags_file} with that of another server."
         )
-    for text in omission_warnings(facts):
+    for text in (*omission_warnings(facts), *mount_warnings(facts)):
         warn(printable(text))
 
 
@@ -128,19 +130,16 @@ def announce_k3s(facts: Facts, choices: K3sChoices) -> None:
     for text in (*choices.warnings, *new_k3s_warnings(facts)):
         warn(text)
     if (state := facts.cluster.k3s) and state.bootstrap_keys and state.record not in (None, choices.record):
+        if removed := ", ".join(sorted({*(state.record or ())} - {*(choices.record or ())})):
+            say(printable(f"These settings are removed from the cluster's record: {removed}"))
         say("The shared settings change. Afterwards, run `dqlite-py service install --k3s` on each other server.")
 
 
 def new_k3s_warnings(facts: Facts) -> Iterator[str]:
     """Yield the warnings for a k3s that meets an existing cluster for the first time."""
-    state, service, wanted = facts.cluster.k3s, facts.service, facts.cluster.k3s_release
-    if facts.has_new_k3s and state and state.bootstrap_keys and service.has_data and not service.is_joining:
-        yield (
-            "this k3s is new, but the datastore holds an existing cluster, whose objects and certificates it takes "
-            "over. To start over instead, run `k3s-uninstall.sh` and `dqlite-py service uninstall --data` on every "
-            "server, which deletes all data and local backups, and then install with --cluster-init"
-        )
-    if wanted and facts.k3s and facts.k3s.release not in ("", wanted):
+    if facts.has_new_k3s_on_old_data:
+        yield OLD_DATA_ADVICE
+    if (wanted := facts.cluster.k3s_release) and facts.k3s and facts.k3s.release not in ("", wanted):
         yield (
             f"this machine has k3s {facts.k3s.release}, but the cluster runs {wanted}. Servers may differ by one "
             "minor version at most; see docs/k3s-upgrades.md"

@@ -16,6 +16,7 @@ from dqlite_py.cli.installer import inspection, k3s_migration, messages
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.checks import check
 from dqlite_py.cli.installer.choices import Choices
+from dqlite_py.cli.installer.dependencies import has_other_code
 from dqlite_py.cli.installer.facts import Command, Facts
 from dqlite_py.cli.installer.inheritance import inherit, inherit_less, keep_fitting
 from dqlite_py.cli.installer.installed import installed_command, installed_layout, installed_settings
@@ -23,7 +24,7 @@ from dqlite_py.cli.installer.k3s import read_k3s
 from dqlite_py.cli.installer.k3s_checks import check_fit, needs_consent
 from dqlite_py.cli.installer.layout import Layout, Program, exclusive, require_root
 from dqlite_py.cli.installer.plan import completion, plan
-from dqlite_py.cli.installer.report import reporting
+from dqlite_py.cli.installer.report import current_report, reporting
 from dqlite_py.cli.installer.reversal import reverted_on_failure, withdrawn_on_failure
 from dqlite_py.cli.installer.settings import validate
 from dqlite_py.cli.installer.steps import carry_out, say, warn
@@ -117,6 +118,8 @@ def _get_consent(facts: Facts, choices: Choices) -> None:
 
 def _print(facts: Facts, choices: Choices) -> Facts:
     steps = plan(facts, choices)
+    if has_other_code(facts.program):  # install.sh would replace it, even if the version stays
+        current_report().planned_files[str(facts.program.prefix)] = "another build"
     carry_out([*steps.prerequisites, *steps.preparation, *steps.activation], is_dry_run=True)
     _complete(facts, choices)
     return facts

@@ -15,10 +15,10 @@ from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
-from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS, name_of
+from dqlite_py.cli.installer.flags import FOLLOWING_FLAGS, RESTORE_FLAGS, SOURCE_FLAGS, name_of
 from dqlite_py.cli.installer.help_files import write_help
 from dqlite_py.cli.installer.inheritance import inherited_names
-from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of
+from dqlite_py.cli.installer.k3s_choices import K3sChoices, migration_of, own_k3s_names
 from dqlite_py.cli.installer.layout import PROXY_UNIT, Layout
 from dqlite_py.cli.installer.paths import prepare_paths, server_inputs, server_paths
 from dqlite_py.cli.installer.report import current_report
@@ -138,7 +138,9 @@ def _is_untested(facts: Facts, settings: Settings) -> bool:
 def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
     settings, layout, program = choices.settings, choices.settings.layout, facts.program
     following_flags = settings.command_line.only(FOLLOWING_FLAGS).words
-    yield write(layout.record_file, layout.record(settings.port, settings.address, following_flags))
+    restored = facts.service.restored if facts.service.has_data else settings.saved.only(SOURCE_FLAGS)
+    lists = {"restored": restored.words, "k3s_settings": own_k3s_names(facts)}
+    yield write(layout.record_file, layout.record(settings.port, settings.address, following_flags, **lists))
     inherited = "".join(f"{name}\n" for name in inherited_names(facts))
     yield write(layout.inherited_file, inherited) if inherited else remove(layout.inherited_file)
     yield write(layout.flags_file, settings.saved.as_text())

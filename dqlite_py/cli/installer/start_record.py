@@ -50,7 +50,9 @@ def fingerprints(inputs: Iterable[Path], large: dict[str, str], planned: Mapping
     """
     found = {}
     for path in inputs:
-        if (path / "bin/dqlite-py").exists():
+        if str(path) in planned:
+            found[str(path)] = _digest(os.fsencode(planned[str(path)]))
+        elif (path / "bin/dqlite-py").exists():
             manifests = sorted(one for pattern in _MANIFESTS for one in path.glob(pattern))
             parts = [_file_digest(one, large) for one in (*manifests, path / "bin/python")]
             found[str(path)] = _digest(" ".join([PRODUCT_VERSION, *parts]).encode())
@@ -58,8 +60,6 @@ def fingerprints(inputs: Iterable[Path], large: dict[str, str], planned: Mapping
             files = [*path.iterdir(), *(one for one in map(Path, planned) if one.parent == path)]
             drop_ins = (one for one in files if one.suffix.lower() in _DROP_IN_SUFFIXES and not one.is_dir())
             found |= fingerprints(drop_ins, large, planned)
-        elif str(path) in planned:
-            found[str(path)] = _digest(os.fsencode(planned[str(path)]))
         elif path.is_file():
             found[str(path)] = _file_digest(path, large)
     return found
