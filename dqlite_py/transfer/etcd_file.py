@@ -7,6 +7,7 @@ the sub-revision, and a final ``t`` if the change is a deletion.
 
 from __future__ import annotations
 
+import json
 import os
 import struct
 import zipfile
@@ -162,6 +163,13 @@ def _verify(name: str, file: IO[bytes]) -> None:
         raise TransferRefused(
             reason=f"{name} is damaged: its checksum does not match; copy it again or use another snapshot"
         )
+
+
+def other_peer_urls(path: str, own_name: str) -> list[str]:
+    """Return the peer URLs of the other members in a member's database file. Raises TransferRefused."""
+    with open_snapshot(path, skip_hash_check=True) as bolt:
+        members = [json.loads(value) for _, value in bolt.bucket(b"members")]
+    return [url for member in members if member.get("name") != own_name for url in member["peerURLs"]]
 
 
 def count_changes(bolt: BoltReader) -> int:

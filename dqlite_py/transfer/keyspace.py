@@ -181,6 +181,22 @@ def compact(session: apsw.Connection, revision: int) -> None:
             done = compaction.run_compaction_step(session, revision, pace)
 
 
+def discard_history(session: apsw.Connection) -> bool:
+    """Compact the history at the current revision, and return whether that removed any change."""
+    summary, count = summarize(session), count_changes(session)
+    if summary.compact_revision < summary.revision:
+        with session:
+            compaction.set_compact_revision(session, summary.revision, summary.compact_revision, summary.revision)
+        compact(session, summary.revision)
+    return count_changes(session) < count
+
+
+def release_free_pages(session: apsw.Connection) -> None:
+    """Shrink the file by its free pages. Small transactions keep the WAL from needing the same space again."""
+    while session.pragma("freelist_count"):
+        session.execute(f"PRAGMA incremental_vacuum({_ROWS})").fetchall()
+
+
 def newest_change_revision(session: apsw.Connection) -> int:
     """Return the revision of the newest stored change, or 0 if there is none."""
     return int(session.execute("SELECT IFNULL(MAX(id), 0) FROM revisions").get) >> store.MAIN_REVISION_SHIFT

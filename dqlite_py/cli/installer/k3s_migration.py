@@ -15,14 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer import restore
+from dqlite_py.cli.installer import k3s_health, restore
+from dqlite_py.cli.installer.data_import import import_data
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, K3s, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, Program, read_record
 from dqlite_py.cli.installer.membership import accepts_connections, former_cluster_file, other_peer_urls
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, capture, carry_out, remove, run, write
+from dqlite_py.cli.installer.steps import Step, capture, carry_out, remove, run, say, write
 from dqlite_py.errors import StartRefused
 
 UNDO_COMMAND: Final = "dqlite-py service undo-migration"
@@ -33,6 +34,7 @@ UNFINISHED: Final = (
 )
 # The database file of a stopped etcd can lack its last writes, which clients may have seen.
 REVISION_BUMP: Final = ("--bump-revision=1000000000", "--mark-compacted")
+_ETCD_DATABASE: Final = "member/snap/db"
 _ETCD_FINALIZER: Final = "wrangler.cattle.io/managed-etcd-controller"
 
 
@@ -94,35 +96,34 @@ def running_etcd_urls(migration: Migration) -> tuple[str, ...]:
 
 def _other_etcd_urls(migration: Migration) -> list[str]:
     """Return the peer URLs of embedded etcd's other members."""
-    from dqlite_py.transfer.etcd_file import open_snapshot  # it needs installed packages
+    from dqlite_py.transfer import etcd_file  # it needs installed packages
 
     directory = migration.retired_etcd if migration.retired_etcd.exists() else migration.etcd
     if not (own_name := read_text(directory / "name").strip()):
         raise StartRefused(reason=f"{directory}/name is missing or empty, so the data of embedded etcd is incomplete")
-    with open_snapshot(str(directory / "member/snap/db"), skip_hash_check=True) as bolt:
-        members = [json.loads(value) for _, value in bolt.bucket(b"members")]
-    return [url for member in members if member.get("name") != own_name for url in member["peerURLs"]]
+    return etcd_file.other_peer_urls(str(directory / _ETCD_DATABASE), own_name)
 
 
-def move_data(
-    migration: Migration, settings: Settings, program: Program, k3s: K3s, *, has_data: bool
-) -> Iterator[Step]:
+def move_data(migration: Migration, settings: Settings, _: Program, k3s: K3s, *, has_data: bool) -> Iterator[Step]:
     """Yield the steps that stop k3s and import its data. k3s's configuration must already be changed."""
     yield run("systemctl", "stop", K3S_UNIT)
-    source = ["kine", str(migration.databases / "state.db")]
+    kind, source = "kine", migration.databases / "state.db"
     if migration.source is Datastore.ETCD:
         yield _move_etcd(migration.etcd, migration.retired_etcd)
-        source = ["etcd", "--skip-hash-check", str(migration.retired_etcd / "member/snap/db")]
+        kind, source = "etcd", migration.retired_etcd / _ETCD_DATABASE
+
+    def apply() -> None:
+        try:
+            import_data(settings, kind, str(source), restore.snapshot_copy(settings.layout), is_migration=True)
+        except StartRefused as error:
+            try:
+                carry_out(undo_steps(migration, settings, k3s), is_dry_run=False)
+            except StartRefused as second:
+                raise StartRefused(reason=f"{error.reason}. In addition, {second.reason}") from None
+            raise StartRefused(reason=f"{error.reason}. k3s was started again on {migration.source.value}") from None
+
     if migration.imports and not has_data:
-        yield Step(f"import {source[-1]}", partial(_import, migration, settings, program, k3s, source))
-
-
-def _import(migration: Migration, settings: Settings, program: Program, k3s: K3s, source: list[str]) -> None:
-    try:
-        restore.import_snapshot(settings.layout, program, *source)
-    except StartRefused as error:
-        carry_out(undo_steps(migration, settings, k3s), is_dry_run=False)
-        raise StartRefused(reason=f"{error.reason}. k3s was started again on {migration.source.value}") from None
+        yield Step(f"import {source}, and compare the data with the server's limits", apply)
 
 
 def _has_etcd_data(directory: Path) -> bool:
@@ -175,9 +176,16 @@ def undo_steps(migration: Migration, settings: Settings, k3s: K3s) -> Iterator[S
         k3s.drop_in, unit_drop_in(layout), former_cluster_file(settings), layout.join_marker, *restore.copies(layout)
     )
     yield run("systemctl", "daemon-reload")
-    # Embedded etcd becomes ready only when a majority of the servers is back.
-    yield run("systemctl", "start", *["--no-block"] * is_etcd, K3S_UNIT)
+    yield run("systemctl", "start", "--no-block", K3S_UNIT)
     yield remove(_record_file(layout))
+    yield Step("check that k3s runs on its old data", partial(_require_running, migration), is_change=False)
+
+
+def _require_running(migration: Migration) -> None:
+    if migration.source is Datastore.ETCD and _other_etcd_urls(migration):
+        say("k3s becomes ready when a majority of the servers of embedded etcd runs. Start k3s on the others.")
+    elif fault := k3s_health.wait_until_running(K3S_UNIT):
+        raise StartRefused(reason=f"k3s was started again on {migration.source.value}, but {fault}")
 
 
 def _require_old_data(migration: Migration) -> None:

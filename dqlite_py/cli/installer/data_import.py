@@ -1,0 +1,38 @@
+"""The import of kine's or etcd's data for the service, which must fit the service's limits."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.settings import Settings
+from dqlite_py.cli.installer.steps import delete, say, warn
+from dqlite_py.config import ENV_PREFIX, load
+from dqlite_py.errors import StartRefused
+
+
+def import_data(settings: Settings, kind: str, source: str, copy: Path, *, is_migration: bool = False) -> None:
+    """Import ``source`` as the snapshot ``copy``. If it does not fit, a migration raises StartRefused; others warn."""
+    from dqlite_py.cli.progress import progress_bar  # these need installed packages
+    from dqlite_py.transfer.fitted_import import SourceFile, import_for_server
+    from dqlite_py.transfer.limits import QUOTA_FLAG, REQUEST_FLAG, ServerLimits
+
+    names, path = frozenset((QUOTA_FLAG, REQUEST_FLAG)), settings.layout.environment_file
+    own = settings.flags if settings.config_file else settings.configured  # a file replaces the variables
+    given = {name: own.value(name) for name in names if own.value(name)}
+    values, fixed = load(given, {}, {}, checks_data_dir=False).limits, names if settings.config_file else given
+    limits = ServerLimits(values.quota_backend_bytes, values.max_request_bytes, frozenset(fixed))
+    delete(copy)
+    file = SourceFile(kind, source, is_migration)
+    fit = import_for_server(file, str(copy), limits, str(settings.data_directory), progress_bar)
+    say(".\n".join(fit.notes) + ".")
+    if is_migration and fit.obstacles:
+        raise StartRefused(reason=f"the data does not fit: {'; '.join(fit.obstacles)}, and repeat the command")
+    for text in (*fit.warnings, *fit.obstacles):
+        warn(text)
+    # Unlike a saved flag, a variable outlasts an installation with other flags, and yields to the operator's flag.
+    if variables := {ENV_PREFIX + name.upper().replace("-", "_"): str(value) for name, value in fit.raised.items()}:
+        store_variables(path, variables)
+        say(f"Stored {', '.join(variables)} in {path}. Servers that join inherit the new limits.")
+    shutil.chown(copy, settings.layout.name)
