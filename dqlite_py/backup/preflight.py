@@ -6,36 +6,36 @@ of space only while unpacking would write all of the data each time. Everything 
 
 from __future__ import annotations
 
-import os
 import shutil
-import tempfile
-from collections.abc import Iterator
 from contextlib import closing
 
 from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.encryption import AgeIdentities
-from dqlite_py.backup.snapshot_file import MANIFEST_NAME, SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
+from dqlite_py.backup.snapshot_file import (
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotRefused,
+    Tick,
+    read_encrypted_manifest,
+)
 from dqlite_py.backup.timeline_reader import TimelineReader
-from dqlite_py.backup.zip_stream import ZipStreamVerifier
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 
-_CHUNK_BYTES = 1 << 20
-_MAX_MANIFEST_BYTES = 16 << 20
 _MEMBER_FILES_BYTES = 2 << 20  # for a new member's first log segment and its state files
 _CHECKSUMS_DIVISOR = 512  # two files have 4 bytes for each page of 4 KiB
 
 
-def read_verified_manifest(path: str, identities: AgeIdentities, tick: Tick) -> SnapshotManifest:
-    """Read a whole snapshot, and return its manifest. Raises SnapshotRefused if it is unusable."""
+def read_verified_manifest(
+    path: str, identities: AgeIdentities, tick: Tick, directory: str | None = None
+) -> SnapshotManifest:
+    """Read a whole snapshot for a restore into ``directory``, and return its manifest.
+
+    Raises SnapshotRefused if it is unusable.
+    """
     if _is_encrypted(path):
-        stream = ZipStreamVerifier(0, MANIFEST_NAME, _MAX_MANIFEST_BYTES)
-        try:
-            encryption.decrypt(_chunks(path, tick), stream.feed, identities, path)
-            return SnapshotManifest.from_json(stream.finish()[MANIFEST_NAME].prefix)
-        except (ValueError, KeyError):
-            pass  # another tool may have packed it; the reader decides, with a temporary file
-    with SnapshotFileReader(path, identities) as snapshot:
+        return read_encrypted_manifest(path, identities, tick, directory)
+    with SnapshotFileReader(path) as snapshot:
         snapshot.verify()
         return snapshot.manifest
 
@@ -43,13 +43,6 @@ def read_verified_manifest(path: str, identities: AgeIdentities, tick: Tick) -> 
 def _is_encrypted(path: str) -> bool:
     with storage.open_file(path) as file, storage.translate_read_errors(path):
         return encryption.is_encrypted(file.read(256))
-
-
-def _chunks(path: str, tick: Tick) -> Iterator[bytes]:
-    with storage.open_file(path) as file, storage.translate_read_errors(path):
-        while chunk := file.read(_CHUNK_BYTES):
-            tick()
-            yield chunk
 
 
 def measure_replay(reader: TimelineReader, base: SnapshotManifest, last: int, tick: Tick) -> tuple[int, int]:
@@ -76,17 +69,13 @@ def measure_replay(reader: TimelineReader, base: SnapshotManifest, last: int, ti
 
 def require_space(path: str, data_bytes: int, directory: str) -> None:
     """Raise SnapshotRefused unless there is room to restore the snapshot ``path`` to ``data_bytes`` of databases."""
-    needs = {directory: data_bytes + data_bytes // _CHECKSUMS_DIVISOR + _MEMBER_FILES_BYTES}
-    remedy = "Free some space and retry"
+    needed_bytes = data_bytes + data_bytes // _CHECKSUMS_DIVISOR + _MEMBER_FILES_BYTES
+    if _is_encrypted(path):
+        needed_bytes += storage.file_size(path)  # for the decrypted file
     with storage.translate_os_errors(f"cannot measure the free space to restore {path}"):
-        if _is_encrypted(path):
-            temporary = tempfile.gettempdir()
-            place = directory if os.stat(temporary).st_dev == os.stat(directory).st_dev else temporary
-            needs[place] = needs.get(place, 0) + storage.file_size(path)
-            remedy = "Free some space, or set TMPDIR to another disk for the decrypted snapshot"
-        for place, needed_bytes in needs.items():
-            if shutil.disk_usage(place).free < needed_bytes:
-                raise SnapshotRefused(
-                    reason=f"not enough disk space in {place} to restore {path}: {(needed_bytes >> 20) + 1} MiB "
-                    f"needed. {remedy}."
-                )
+        free_bytes = shutil.disk_usage(directory).free
+    if free_bytes < needed_bytes:
+        raise SnapshotRefused(
+            reason=f"not enough disk space in {directory} to restore {path}: {(needed_bytes >> 20) + 1} MiB "
+            "needed. Free some space and retry."
+        )

@@ -186,7 +186,7 @@ def stage_backup(
             source.warn_if_stale(origin)
             return _stage(datadir, disk, origin, sources, _move, revisions, tick)
     if target == RecoveryTarget():  # any other target is refused below
-        manifest = preflight.read_verified_manifest(source.path, source.identities, tick)
+        manifest = preflight.read_verified_manifest(source.path, source.identities, tick, datadir.path)
         preflight.require_space(source.path, sum(one.size_bytes for one in manifest.databases), datadir.path)
     with source.open_snapshot(datadir.path, tick) as archive:
         return stage_snapshot(datadir, disk, archive, revisions, tick)

@@ -10,38 +10,29 @@ from __future__ import annotations
 
 import errno
 import io
-import os
 import threading
 from base64 import b64encode
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import cache
+from concurrent.futures import Future, wait
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from hashlib import md5
 from typing import Any, Final
 
+from dqlite_py.backup import s3_client
+from dqlite_py.backup.daemon_thread import start_daemon_thread
+from dqlite_py.backup.s3_client import MISSING_BOTO3_MESSAGE as MISSING_BOTO3_MESSAGE
+from dqlite_py.backup.s3_client import NOT_S3_MESSAGE, TransientError
+
 SCHEME: Final = "s3://"
-MISSING_BOTO3_MESSAGE: Final = (
-    "S3 support needs the package boto3: run `pip install '.[s3]'` in a clone of dqlite_py, or pass "
-    "the bucket to `dqlite-py service set --snapshot-dir`"
-)
-_CONNECT_TIMEOUT_S: Final = 5
-_READ_TIMEOUT_S: Final = 30  # without any progress; a slow transfer may take longer
-_DOWNLOAD_ATTEMPTS: Final = 3  # botocore does not retry a response whose body breaks off
 _FIRST_RANGE_BYTES: Final = 64 << 10  # enough for a manifest and the ZIP directory
 _MAX_RANGE_BYTES: Final = 16 << 20
 _RANGE_GROWTH: Final = 16
-_PART_BYTES: Final = 16 << 20  # an upload may have 10,000 parts
-_NOT_FOUND: Final = ("404", "NoSuchKey", "NoSuchUpload", "NotFound")
-_CREDENTIAL_STATUSES: Final = (400, 401, 403)  # an expired token is a 400
-_IAM_ACTIONS: Final = {
-    "AbortMultipartUpload": "s3:AbortMultipartUpload",
-    "DeleteObject": "s3:DeleteObject",
-    "GetObject": "s3:GetObject",
-    "HeadObject": "s3:GetObject",
-    "ListMultipartUploads": "s3:ListBucketMultipartUploads",
-    "ListObjectsV2": "s3:ListBucket",
-}
-_NOT_S3: Final = "the endpoint did not respond like an S3 service; check AWS_ENDPOINT_URL_S3"
+_READ_BYTES: Final = 64 << 10  # at most this much of a download is lost with its connection
+_PART_BYTES: Final = 5 << 20  # the minimum of S3, because a broken connection costs the current part
+_PLANNED_PARTS: Final = 9_000  # of at most 10,000; the size of an object is only an estimate
+_TICK_INTERVAL_S: Final = 0.1
 _REQUIRED_FIELDS: Final = {
     "put_object": "ETag",
     "upload_part": "ETag",
@@ -63,12 +54,14 @@ def split_url(path: str) -> tuple[str, str]:
 
 
 @contextmanager
-def open_upload(path: str) -> Iterator[Callable[[bytes], None]]:
+def open_upload(path: str, tick: Callable[[], None], expected_bytes: int) -> Iterator[Callable[[bytes], None]]:
     """Yield a function that appends to an object, which appears atomically when the block ends.
 
-    If the block raises, the object is left as it was and the uploaded parts are discarded.
+    ``expected_bytes`` selects the size of the parts; the object can always have 48 GiB. ``tick`` is
+    called while a request is running, and may raise to cancel. If it or the block raises, the
+    uploaded parts are discarded.
     """
-    upload = _Upload(path)
+    upload = _Upload(path, tick, max(_PART_BYTES, expected_bytes // _PLANNED_PARTS))
     try:
         yield upload.write
         upload.complete()
@@ -80,20 +73,9 @@ def open_upload(path: str) -> Iterator[Callable[[bytes], None]]:
         raise
 
 
-def get_object(path: str, **conditions: str) -> bytes:
-    """Return an object with one GET. ``conditions`` are further parameters of GetObject."""
-    attempts_left = _DOWNLOAD_ATTEMPTS
-    while True:
-        body = _request("get_object", path, **conditions)["Body"]
-        try:
-            with _translate_errors():
-                return bytes(body.read())
-        except OSError:
-            attempts_left -= 1
-            if not attempts_left:
-                raise
-        finally:
-            body.close()
+def get_object(path: str) -> bytes:
+    """Return an object, with one GET unless the connection breaks."""
+    return _Download(path).run()
 
 
 def open_object(path: str) -> io.BufferedReader:
@@ -103,7 +85,13 @@ def open_object(path: str) -> io.BufferedReader:
 
 def list_objects(directory: str) -> list[tuple[str, int]]:
     """Return the name and size of each object directly below ``directory``."""
-    return _entries("list_objects_v2", "Contents", "Size", directory)
+    return [(name, size_bytes) for name, size_bytes, _ in list_object_versions(directory)]
+
+
+def list_object_versions(directory: str) -> list[tuple[str, int, str]]:
+    """Return the name, size and ETag (without quotes; empty if missing) of each object directly below ``directory``."""
+    entries = _entries("list_objects_v2", "Contents", "Size", directory)
+    return [(name, entry["Size"], entry.get("ETag", "").strip('"')) for name, entry in entries]
 
 
 def delete(path: str) -> None:
@@ -118,184 +106,195 @@ def start_upload(path: str) -> str:
 
 def unfinished_uploads(directory: str) -> list[tuple[str, str]]:
     """Return the object name and id of each multipart upload directly below ``directory``."""
-    return _entries("list_multipart_uploads", "Uploads", "UploadId", directory)
+    entries = _entries("list_multipart_uploads", "Uploads", "UploadId", directory)
+    return [(name, entry["UploadId"]) for name, entry in entries]
 
 
 def abort_upload(path: str, upload_id: str) -> None:
-    """Discard a multipart upload. One that has already ended is not an error."""
+    """Discard a multipart upload, without waiting for an outage to end. One that has ended is not an error."""
+    bucket, key = split_url(path)
     with suppress(FileNotFoundError):
-        _request("abort_multipart_upload", path, UploadId=upload_id)
+        s3_client.call(
+            bucket, lambda to: to.abort_multipart_upload(Bucket=bucket, Key=key, UploadId=upload_id), waits=False
+        )
 
 
-def _entries(operation: str, field: str, detail: str, directory: str) -> list[tuple[str, Any]]:
-    """Run a paginated S3 listing, and return one pair for each item directly below ``directory``.
+def _entries(operation: str, field: str, required: str, directory: str) -> list[tuple[str, Any]]:
+    """Run a paginated S3 listing, and return the name and the fields of each item directly below ``directory``.
 
-    A pair has the item's name and the value of its field ``detail``.
+    Each item must have the field ``required``.
     """
     bucket, key = split_url(directory)
     prefix = f"{key}/" if key else ""
-    with _translate_errors():
-        paginator = _CLIENT.get().get_paginator(operation)
-        named = [
-            (entry["Key"].removeprefix(prefix), entry)
-            for page in paginator.paginate(Bucket=bucket, Prefix=prefix, Delimiter="/")
-            for entry in page.get(field, ())
-            if entry["Key"].startswith(prefix)
-        ]
+
+    def list_all(client: Any) -> list[tuple[str, Any]]:
+        named = []
+        for page in client.get_paginator(operation).paginate(Bucket=bucket, Prefix=prefix, Delimiter="/"):
+            s3_client.record_progress()
+            entries = (entry for entry in page.get(field, ()) if entry["Key"].startswith(prefix))
+            named += [(entry["Key"].removeprefix(prefix), entry) for entry in entries]
         # Some services ignore the delimiter for uploads; consoles store a directory as an object.
-        return [(name, entry[detail]) for name, entry in named if name and "/" not in name]
+        return [(name, entry) for name, entry in named if name and "/" not in name]
+
+    items = s3_client.call(bucket, list_all)
+    if any(required not in entry for _, entry in items):
+        raise OSError(errno.EPROTO, NOT_S3_MESSAGE)
+    return items
 
 
-class _SharedClient:
-    """The one S3 client of this process, with its pool of connections.
-
-    It is rebuilt after a fork, when an ``AWS_`` variable changes, and after the service has
-    rejected the credentials, so that a rotated credentials file is read without a restart.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._client: Any = None
-        self._built_for: object = None
-
-    def get(self) -> Any:
-        """Return the client, which is thread-safe."""
-        variables = {name: os.environ.get(name) for name in os.environ if name.startswith("AWS_")}
-        with self._lock:
-            if self._built_for != (os.getpid(), variables):
-                if self._client is not None:
-                    self._client.close()  # idle connections only; running requests finish
-                self._client = _new_client()
-                self._built_for = os.getpid(), variables
-            return self._client
-
-    def invalidate(self) -> None:
-        """Make the next request build a new client."""
-        with self._lock:
-            self._built_for = None
-
-
-_CLIENT: Final = _SharedClient()
-
-
-@cache
-def _model_loader() -> Any:
-    """Return the loader of botocore's API models, which never change and are slow to parse."""
-    from botocore.loaders import create_loader
-
-    return create_loader()
-
-
-def _new_client() -> Any:
-    from botocore.config import Config
-    from botocore.session import get_session
-
-    config = Config(
-        connect_timeout=_CONNECT_TIMEOUT_S,
-        read_timeout=_READ_TIMEOUT_S,
-        retries={"mode": "standard"},  # three attempts, unless AWS_MAX_ATTEMPTS is set
-        # Uploads carry Content-MD5, which every S3-compatible service verifies. Many of them
-        # reject the trailing checksums that botocore adds by default.
-        request_checksum_calculation="when_required",
-    )
-    session = get_session()
-    session.register_component("data_loader", _model_loader())
-    return session.create_client("s3", config=config)
-
-
-def _request(operation: str, path: str, **parameters: Any) -> Any:
+def _request(operation: str, path: str, body: _Body | None = None, **parameters: Any) -> Any:
     bucket, key = split_url(path)
-    with _translate_errors():
-        response = getattr(_CLIENT.get(), operation)(Bucket=bucket, Key=key, **parameters)
+
+    def send(client: Any) -> Any:
+        content = {} if body is None else body.parameters()
+        return getattr(client, operation)(Bucket=bucket, Key=key, **content, **parameters)
+
+    response = s3_client.call(bucket, send, 0 if body is None else body.size_bytes)
     # A web server that responds 200 to everything must not pass for a successful upload.
     if operation in _REQUIRED_FIELDS and _REQUIRED_FIELDS[operation] not in response:
-        raise OSError(errno.EPROTO, _NOT_S3)
+        raise OSError(errno.EPROTO, NOT_S3_MESSAGE)
     return response
 
 
-@contextmanager
-def _translate_errors() -> Iterator[None]:
-    """Convert the exceptions of boto3 to OSError. boto3 is imported on first use."""
-    try:
-        from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
-        from botocore.parsers import ResponseParserError
-        from urllib3.exceptions import HTTPError
-    except ImportError:
-        raise OSError(errno.ENOTSUP, MISSING_BOTO3_MESSAGE) from None
-    try:
-        yield
-    except ClientError as error:
-        raise _service_error(error) from error
-    except NoCredentialsError as error:
-        _CLIENT.invalidate()
-        advice = "no S3 credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-        raise OSError(errno.EACCES, advice) from error
-    except (KeyError, ResponseParserError) as error:
-        raise OSError(errno.EPROTO, _NOT_S3) from error
-    except (BotoCoreError, HTTPError, ValueError) as error:  # ValueError: a bad setting
-        raise OSError(errno.EIO, " ".join(str(error).split())) from error
+class _Body(io.BytesIO):
+    """The content of a request. As a stream, it is sent in blocks, each of which has the whole timeout."""
 
+    def __init__(self, data: bytes, cancelled: threading.Event) -> None:
+        super().__init__(data)
+        self.size_bytes = len(data)
+        self.digest = md5(data, usedforsecurity=False).digest()
+        self._cancelled = cancelled
 
-def _service_error(error: Any) -> OSError:
-    text = " ".join(str(error).split())
-    code = error.response.get("Error", {}).get("Code")
-    if code in _NOT_FOUND:
-        return OSError(errno.ENOENT, text)
-    if code == "PreconditionFailed":
-        return OSError(errno.ESTALE, "the object was replaced while it was being read; retry")
-    status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-    if status in _CREDENTIAL_STATUSES:
-        _CLIENT.invalidate()
-    if status == 403:
-        action = _IAM_ACTIONS.get(error.operation_name, "s3:PutObject")
-        advice = f"check the credentials, and that their policy allows {action}"
-        return OSError(errno.EACCES, f"{text.rstrip('.')}; {advice}")
-    return OSError(errno.EIO, text)
+    def parameters(self) -> dict[str, Any]:
+        """Rewind the stream, and return the parameters that send it. Raises OSError after a cancellation."""
+        if self._cancelled.is_set():
+            raise OSError(errno.ECANCELED, "the upload was cancelled")
+        self.seek(0)
+        return {"Body": self, "ContentMD5": b64encode(self.digest).decode()}
+
+    def read(self, size: int | None = -1) -> bytes:
+        """Return the next block. After a cancellation, this breaks the request off."""
+        if self._cancelled.is_set():
+            raise OSError(errno.ECANCELED, "the upload was cancelled")
+        return super().read(size)
 
 
 class _Upload:
-    """An object that is being written: one PUT if it is small, otherwise a multipart upload."""
+    """An object that is being written: one PUT if it is small, otherwise a multipart upload.
 
-    def __init__(self, path: str) -> None:
+    Threads send the parts, so that the link is busy while the caller produces the next one.
+    """
+
+    def __init__(self, path: str, tick: Callable[[], None], part_bytes: int) -> None:
         self._path = path
-        self._buffer = bytearray()
+        self._tick = tick
+        self._part_bytes = part_bytes
+        self._buffer = io.BytesIO()
         self._upload_id = ""
+        self._digests: list[bytes] = []  # of each part that was begun
+        self._running: deque[Future[Any]] = deque()
         self._parts: list[dict[str, Any]] = []
+        self._cancelled = threading.Event()
 
     def write(self, data: bytes) -> None:
         """Append ``data``. All parts but the last have the same size, as some services require."""
         rest = memoryview(data)
         while rest:
-            if len(self._buffer) == _PART_BYTES:
+            if self._buffer.tell() == self._part_bytes:
                 self._send_part()
-            free_bytes = _PART_BYTES - len(self._buffer)
-            self._buffer += rest[:free_bytes]
-            rest = rest[free_bytes:]
+            rest = rest[self._buffer.write(rest[: self._part_bytes - self._buffer.tell()]) :]
 
     def complete(self) -> None:
         """Send the remaining data and make the object visible."""
         if not self._upload_id:
-            self._send_buffer("put_object")
+            self._result(_in_thread(partial(_request, "put_object", self._path, self._take_body())))
             return
         self._send_part()
-        parts = {"UploadId": self._upload_id, "MultipartUpload": {"Parts": self._parts}}
-        _request("complete_multipart_upload", self._path, **parts)
+        self._finish_parts(0)
+        self._result(_in_thread(self._join_parts))
 
     def abort(self) -> None:
-        """Discard the parts that were sent."""
+        """Break off the running requests, and discard the parts that were sent."""
+        self._cancelled.set()
         if self._upload_id:
             abort_upload(self._path, self._upload_id)
 
+    def _take_body(self) -> _Body:
+        data, self._buffer = self._buffer.getvalue(), io.BytesIO()
+        return _Body(data, self._cancelled)
+
     def _send_part(self) -> None:
         self._upload_id = self._upload_id or start_upload(self._path)
-        number = len(self._parts) + 1
-        response = self._send_buffer("upload_part", UploadId=self._upload_id, PartNumber=number)
-        self._parts.append({"PartNumber": number, "ETag": response["ETag"]})
+        body = self._take_body()
+        self._digests.append(body.digest)
+        self._finish_parts(0)
+        part = {"UploadId": self._upload_id, "PartNumber": len(self._digests)}
+        self._running.append(_in_thread(partial(_request, "upload_part", self._path, body, **part)))
 
-    def _send_buffer(self, operation: str, **parameters: Any) -> Any:
-        body, self._buffer = self._buffer, bytearray()
-        checksum = b64encode(md5(body, usedforsecurity=False).digest()).decode()
-        return _request(operation, self._path, Body=body, ContentMD5=checksum, **parameters)
+    def _finish_parts(self, remaining: int) -> None:
+        while len(self._running) > remaining:
+            response = self._result(self._running.popleft())
+            self._parts.append({"PartNumber": len(self._parts) + 1, "ETag": response["ETag"]})
+
+    def _join_parts(self) -> None:
+        parts = {"UploadId": self._upload_id, "MultipartUpload": {"Parts": self._parts}}
+        try:
+            _request("complete_multipart_upload", self._path, None, **parts)
+        except FileNotFoundError:  # an earlier attempt may have succeeded, and lost its response
+            etag = f"{md5(b''.join(self._digests), usedforsecurity=False).hexdigest()}-{len(self._digests)}"
+            with suppress(FileNotFoundError):
+                if _request("head_object", self._path).get("ETag", "").strip('"') == etag:
+                    return
+            raise
+
+    def _result(self, request: Future[Any]) -> Any:
+        while not wait([request], _TICK_INTERVAL_S).done:
+            self._tick()
+        return request.result()
+
+
+def _in_thread(work: Callable[[], Any]) -> Future[Any]:
+    return start_daemon_thread(work, "backup-upload")
+
+
+class _Download:
+    """A GET of an object, or of the bytes from ``start`` to ``end``, which continues where its connection broke."""
+
+    def __init__(self, path: str, start: int = 0, end: int | None = None, etag: str = "") -> None:
+        self._bucket, self._key = split_url(path)
+        self._start, self._end, self._etag = start, end, etag
+        self._data = io.BytesIO()
+
+    def run(self) -> bytes:
+        """Return the content. The limit of attempts applies only to those that receive nothing."""
+        while True:
+            received_bytes = self._data.tell()
+            try:
+                s3_client.call(self._bucket, self._receive)
+            except TransientError:
+                if not self._etag or self._data.tell() == received_bytes:
+                    raise
+            else:
+                return self._data.getvalue()
+
+    def _receive(self, client: Any) -> None:
+        if not self._etag:  # nothing would show that the rest is of the same version
+            self._data = io.BytesIO()
+        position = self._start + self._data.tell()
+        conditions = {"IfMatch": self._etag} if self._etag else {}
+        if self._end is not None:
+            if position == self._end:
+                return
+            conditions["Range"] = f"bytes={position}-{self._end - 1}"
+        response = client.get_object(Bucket=self._bucket, Key=self._key, **conditions)
+        s3_client.record_progress()
+        with closing(response["Body"]) as body:
+            if self._end is None and response.get("ETag") and response.get("ContentLength"):
+                self._end, self._etag = response["ContentLength"], response["ETag"]
+            while chunk := body.read(_READ_BYTES):
+                self._data.write(chunk)
+        if self._end is not None and (size_bytes := self._data.tell()) != self._end - self._start:
+            raise OSError(errno.EIO, f"requested {self._end - self._start} bytes, but received {size_bytes}")
 
 
 class _RangeReader(io.RawIOBase):
@@ -308,7 +307,7 @@ class _RangeReader(io.RawIOBase):
         head = _request("head_object", path)
         self._path = path
         self._size_bytes = int(head["ContentLength"])
-        self._same_version = {"IfMatch": head["ETag"]} if head.get("ETag") else {}
+        self._etag = head.get("ETag", "")
         self._position = 0
         self._window = b""
         self._window_start = 0
@@ -358,7 +357,4 @@ class _RangeReader(io.RawIOBase):
         start = max(0, min(self._position, self._size_bytes - _FIRST_RANGE_BYTES))
         end = min(start + length, self._size_bytes)
         self._window = b""  # free it before the next one arrives
-        window = get_object(self._path, Range=f"bytes={start}-{end - 1}", **self._same_version)
-        if len(window) != end - start:
-            raise OSError(errno.EIO, f"requested {end - start} bytes, but received {len(window)}")
-        self._window, self._window_start = window, start
+        self._window, self._window_start = _Download(self._path, start, end, self._etag).run(), start

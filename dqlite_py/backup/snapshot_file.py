@@ -150,18 +150,23 @@ def write_snapshot(
     ``path``, and is encrypted if there are ``recipients``. ``tick`` is a progress callback that may
     raise to cancel. Raises SnapshotRefused.
     """
-    return store_snapshot_stream(path, snapshot_chunks(origin, databases), tick, recipients)
+    expected_bytes = sum(source.size_bytes() for source in databases)
+    return store_snapshot_stream(path, snapshot_chunks(origin, databases), tick, recipients, expected_bytes)
 
 
 def store_snapshot_stream(
-    path: str, source_chunks: Iterable[bytes], tick: Tick = ignore_progress, recipients: AgeRecipients = NO_RECIPIENTS
+    path: str,
+    source_chunks: Iterable[bytes],
+    tick: Tick = ignore_progress,
+    recipients: AgeRecipients = NO_RECIPIENTS,
+    expected_bytes: int = 0,
 ) -> SnapshotManifest:
     """Write the byte stream of a snapshot to ``path``, and return the snapshot's manifest.
 
     The file is encrypted if there are ``recipients``. It replaces ``path`` only after verification:
     the stream is checked against its manifest, and a local file is also read back. ``tick`` is a
-    progress callback that is called many times a second. If it raises, nothing is written. Raises
-    SnapshotRefused.
+    progress callback that is called many times a second. If it raises, nothing is written. A bucket
+    needs ``expected_bytes``, the size of the databases, for a file above 48 GiB. Raises SnapshotRefused.
     """
     stream, stored = (ZipStreamVerifier(DATABASE_HEADER_BYTES, MANIFEST_NAME, _MANIFEST_BYTES_MAX), _StoredDigest())
 
@@ -173,7 +178,7 @@ def store_snapshot_stream(
     # A replaced snapshot keeps its old sidecar for as long as it may still survive a failure.
     is_new = bool(recipients) and not storage.exists(path)
     with ExitStack() as on_failure:
-        with storage.open_atomic_writer(path, read_back) as write_stored:
+        with storage.open_atomic_writer(path, read_back, tick, expected_bytes) as write_stored:
             chunks = _inspected(path, _with_ticks(source_chunks, tick), stream)
             if recipients:
                 encryption.encrypt(chunks, lambda data: write_stored(stored.add(data)), recipients)
@@ -413,6 +418,22 @@ def _damaged(path: str, error: Exception) -> SnapshotRefused:
 
 
 # --- reading --------------------------------------------------------------------------------------
+def read_encrypted_manifest(
+    path: str, identities: AgeIdentities, tick: Tick = ignore_progress, scratch_dir: str | None = None
+) -> SnapshotManifest:
+    """Read a whole encrypted snapshot, and return its manifest. Raises SnapshotRefused or KeyRequired.
+
+    Only a file that another tool has packed is decrypted into ``scratch_dir``.
+    """
+    stream = ZipStreamVerifier(0, MANIFEST_NAME, _MANIFEST_BYTES_MAX)
+    with suppress(ValueError, KeyError), storage.open_file(path) as file:
+        encryption.decrypt(_with_ticks(_chunks_of(path, file), tick), stream.feed, identities, path)
+        return SnapshotManifest.from_json(stream.finish()[MANIFEST_NAME].prefix)
+    with SnapshotFileReader(path, identities, scratch_dir=scratch_dir) as snapshot:
+        snapshot.verify()
+        return snapshot.manifest
+
+
 class _BareDatabase:
     """The file that ``etcdctl snapshot save`` writes: etcd's database followed by its SHA-256.
 

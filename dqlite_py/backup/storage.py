@@ -14,13 +14,15 @@ import fcntl
 import os
 import re
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from typing import IO, Final
 
 from dqlite_py.backup import s3
+from dqlite_py.backup.daemon_thread import start_daemon_thread
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.disk import UNSUPPORTED_ERRNOS, atomic_write
 
@@ -38,6 +40,9 @@ _PACE_BYTES: Final = 2 << 20
 # One slash is enough, because path normalization turns "gs://bucket" into "gs:/bucket".
 _URL: Final = re.compile(r"\s*(?P<scheme>[A-Za-z][A-Za-z0-9+.-]*):/|\s*[sS]3:")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
+_MARKER_BYTES_MAX: Final = 4096  # claims are renewed even while every backup hangs
+# Set whenever this process advances in writing a backup. An observer clears it.
+WRITE_PROGRESS: Final = threading.Event()
 
 WriteFunction = Callable[[bytes], object]
 
@@ -209,27 +214,23 @@ def _remove_idle(directory: str, name: str, final: str) -> bool:
 def probe_destination(location: str, timeout_s: float = PROBE_TIMEOUT_S) -> None:
     """Write, read, list and delete a probe file, and refuse a destination where that fails.
 
-    A missing directory is refused, not created. The call returns within ``timeout_s`` even if a
-    mount hangs: the probe runs in a daemon thread, which then finishes on its own.
+    A missing directory is refused, not created. Each step may take ``timeout_s``, even if a mount
+    hangs: the probe runs in a daemon thread, which then finishes on its own.
     """
     require_usable_location(location)
-    outcome: Future[None] = Future()
+    step_began_s = time.monotonic()
 
-    def run() -> None:
-        try:
-            _probe(location)
-        except Exception as error:
-            outcome.set_exception(error)
-        else:
-            outcome.set_result(None)
+    def tick() -> None:
+        nonlocal step_began_s
+        step_began_s = time.monotonic()
 
-    threading.Thread(target=run, name="backup-probe", daemon=True).start()
-    try:
-        outcome.result(timeout_s)
-    except TimeoutError:
-        raise SnapshotRefused(
-            reason=f"{location} did not respond within {timeout_s:g} s: check the network and the endpoint or mount"
-        ) from None
+    outcome = start_daemon_thread(lambda: _probe(location, tick), "backup-probe")
+    while not wait([outcome], step_began_s + timeout_s - time.monotonic()).done:
+        if time.monotonic() >= step_began_s + timeout_s:
+            raise SnapshotRefused(
+                reason=f"{location} did not respond within {timeout_s:g} s: check the network and the endpoint or mount"
+            )
+    outcome.result()
 
 
 def is_probe_file(name: str) -> bool:
@@ -237,7 +238,7 @@ def is_probe_file(name: str) -> bool:
     return name.startswith(_PROBE_PREFIX)
 
 
-def _probe(location: str) -> None:
+def _probe(location: str, tick: Callable[[], None]) -> None:
     name = _PROBE_PREFIX + os.urandom(8).hex()
     path, content = os.path.join(location, name), name.encode()
     if not s3.is_s3_url(location) and not os.path.lexists(location):
@@ -245,12 +246,18 @@ def _probe(location: str) -> None:
     try:
         store_bytes(path, [content])
         try:
-            is_intact = read_bytes(path) == content and (name, len(content)) in list_files(location)
+            tick()
+            stored = read_bytes(path)
+            tick()
+            is_intact = stored == content and (name, len(content)) in list_files(location)
         finally:
+            tick()
             unlink(path)
         if s3.is_s3_url(location):
             with _using_directory(location, "make multipart uploads to"):
+                tick()
                 s3.abort_upload(path, s3.start_upload(path))
+                tick()
                 s3.unfinished_uploads(location)
     except SnapshotRefused as error:
         # Mask the random name, so that the same fault always gives the same text.
@@ -331,16 +338,35 @@ def store_bytes(path: str, chunks: Iterable[bytes], verify: Callable[[str], None
 
 
 @contextmanager
-def open_atomic_writer(path: str, verify: Callable[[str], None] = lambda _: None) -> Iterator[WriteFunction]:
+def open_atomic_writer(
+    path: str,
+    verify: Callable[[str], None] = lambda _: None,
+    tick: Callable[[], None] = lambda: None,
+    expected_bytes: int = 0,
+) -> Iterator[WriteFunction]:
     """Yield a function that appends to a new file, which replaces ``path`` when the block ends.
 
     The file is then complete and durable. If the block raises, ``path`` is left as it was.
     ``verify`` receives the path of the temporary file before the rename. It is not called for a
-    bucket, where the service verifies a checksum of each request.
+    bucket, where the service verifies a checksum of each request. For ``tick`` and
+    ``expected_bytes``, see ``s3.open_upload``.
     """
     require_supported_location(path)
-    upload = s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify)
-    with translate_os_errors(f"cannot write {path}"), upload as write:
+    written_bytes = 0
+
+    def record_progress() -> None:
+        if written_bytes > _MARKER_BYTES_MAX:
+            WRITE_PROGRESS.set()
+        tick()
+
+    def write(data: bytes) -> None:
+        nonlocal written_bytes
+        append(data)
+        written_bytes += len(data)
+        record_progress()
+
+    upload = s3.open_upload(path, record_progress, expected_bytes) if s3.is_s3_url(path) else _replacing(path, verify)
+    with translate_os_errors(f"cannot write {path}"), upload as append:
         yield write
 
 

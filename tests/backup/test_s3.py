@@ -5,19 +5,22 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import sqlite3
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pyrage
 import pytest
 
 import dqlite_py
-from dqlite_py.backup import s3, snapshot_file, storage
+from dqlite_py.backup import s3, s3_client, snapshot_file, storage
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
@@ -38,7 +41,7 @@ pytestmark = pytest.mark.process
 (POLICY,) = (json.loads(block.text) for block in code_blocks(DOCS / "backup-storage.md") if block.language == "json")
 (STATEMENT,) = POLICY["Statement"]
 POLICY_PLACE = "s3://backups/edge"
-SMALL_PART_BYTES = 5 << 20  # the minimum of S3
+PART_BYTES = 5 << 20
 
 
 def user_without(action: str) -> str:
@@ -62,10 +65,9 @@ def proxy(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fau
     with FaultInjectingProxy(server.port) as started:
         for name, value in server.environment(endpoint=started.url).items():
             monkeypatch.setenv(name, value)
-        # Retries happen without their back-off.
-        monkeypatch.setattr("botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0)
+        monkeypatch.setattr(s3_client, "_RETRY_DELAY_S", 0)
         yield started
-        s3._CLIENT.get().close()
+        s3_client.close_idle_connections()
 
 
 @pytest.fixture
@@ -109,6 +111,7 @@ def test_reads_take_few_requests_on_one_connection(proxy: FaultInjectingProxy, p
     path = f"{place}/a.zip"
     snapshot_file.write_snapshot(path, ORIGIN, sources)
     proxy.requests.clear()
+    proxy.client_ports.clear()
     proxy.response_bytes = 0
     assert snapshot_file.read_summary(path).databases == ("etcd", "app")
     assert (len(proxy.requests), proxy.response_bytes) == (3, 128 << 10)
@@ -132,23 +135,103 @@ def test_a_file_that_is_replaced_during_a_read_is_refused(place: str) -> None:
             file.read()
 
 
-@pytest.mark.parametrize("fault", FAULTS[:3])
-def test_a_transient_fault_is_retried_a_limited_number_of_times(
-    proxy: FaultInjectingProxy, place: str, fault: str
+@pytest.mark.parametrize("fault", FAULTS[:2])
+@pytest.mark.parametrize(("setting", "attempts"), [("", 8), ("2", 2)])
+def test_a_request_that_keeps_failing_is_sent_a_limited_number_of_times(
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch, fault: str, setting: str, attempts: int
 ) -> None:
+    if setting:
+        monkeypatch.setenv("AWS_MAX_ATTEMPTS", setting)
     storage.store_bytes(f"{place}/a", [b"content"])
-    faults = iter([fault, fault])
-    proxy.choose_fault = lambda _: next(faults, "")
-    assert storage.read_bytes(f"{place}/a") == b"content"
-    proxy.requests.clear()
-    proxy.choose_fault = lambda _: fault
+    proxy.choose_fault = lambda request: fault if request.startswith("GET") else ""
     with pytest.raises(SnapshotRefused):
         storage.read_bytes(f"{place}/a")
-    assert len(proxy.requests) == 3
+    assert sum(request.startswith("GET") for request in proxy.requests) == attempts
+
+
+@pytest.mark.parametrize("fault", FAULTS[:2])
+def test_an_upload_outlasts_an_outage_and_resends_only_the_broken_part(
+    proxy: FaultInjectingProxy, place: str, fault: str
+) -> None:
+    content, outage = os.urandom(2 * PART_BYTES + 1), iter([fault] * 20)
+    proxy.choose_fault = lambda _: next(outage, "") if any("partNumber=2" in one for one in proxy.requests) else ""
+    storage.store_bytes(f"{place}/a", [content])
+    assert storage.read_bytes(f"{place}/a") == content
+    assert sum("partNumber=1" in request for request in proxy.requests) == 1
+    assert sum("partNumber=2" in request for request in proxy.requests) == 2
+
+
+def test_requests_share_the_wait_for_a_service_that_stays_down(
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert storage.list_files(place) == []
+    clock = SimpleNamespace(monotonic=lambda: 1.0 + len(proxy.requests), sleep=lambda _: None)  # 1 s per request
+    monkeypatch.setattr(s3_client, "time", clock)
+    proxy.choose_fault = lambda _: "unavailable"
+    for _ in range(3):
+        with pytest.raises(SnapshotRefused, match="503"):
+            storage.list_files(place)
+    assert len(proxy.requests) == 1 + s3_client.STALL_TIMEOUT_S + 3
+
+
+def test_an_upload_succeeds_if_only_its_last_response_is_lost(proxy: FaultInjectingProxy, place: str) -> None:
+    faults = iter(["lost-response"])
+    proxy.choose_fault = lambda request: next(faults, "") if re.match("POST .*uploadId", request) else ""
+    storage.store_bytes(f"{place}/a", [bytes(PART_BYTES + 1)])
+    assert storage.list_files(place) == [("a", PART_BYTES + 1)]
+
+
+def test_a_cancelled_upload_does_not_wait_for_its_request(proxy: FaultInjectingProxy, place: str) -> None:
+    is_held, released = threading.Event(), threading.Event()
+
+    def hold(request: str) -> str:
+        if "partNumber" not in request:
+            return ""
+        is_held.set()
+        released.wait(60)
+        return "unavailable"
+
+    def tick() -> None:
+        if is_held.is_set():
+            raise Crash
+
+    proxy.choose_fault = hold
+    with pytest.raises(Crash), storage.open_atomic_writer(f"{place}/a", tick=tick) as write:
+        write(bytes(PART_BYTES + 1))
+    assert (s3.unfinished_uploads(place), storage.list_files(place)) == ([], [])
+    released.set()
+
+
+def test_the_parts_of_a_huge_object_are_larger(proxy: FaultInjectingProxy, place: str) -> None:
+    with storage.open_atomic_writer(f"{place}/a", expected_bytes=100 << 30) as write:
+        write(bytes((100 << 30) // 10_000))
+    assert len([request for request in proxy.requests if request.startswith(("PUT", "POST"))]) == 1
+
+
+@pytest.mark.parametrize("is_seekable", [False, True])
+def test_a_download_continues_where_it_broke(proxy: FaultInjectingProxy, place: str, is_seekable: bool) -> None:
+    content, faults = os.urandom(4 << 20), iter(["truncated-response"] * 12)  # more than a request's attempts
+    storage.store_bytes(f"{place}/a", [content])
+    proxy.choose_fault = lambda request: next(faults, "") if request.startswith("GET") else ""
+    with storage.open_file(f"{place}/a") as file:
+        assert (file.read() if is_seekable else storage.read_bytes(f"{place}/a")) == content
+    assert proxy.response_bytes < len(content) * 1.2
+
+
+def test_a_broken_download_is_not_continued_in_another_version(proxy: FaultInjectingProxy, place: str) -> None:
+    def replace_after_first_response(request: str) -> str:
+        if request.startswith("HEAD"):
+            storage.store_bytes(f"{place}/a", [b"y" * 60_000])
+        return "" if request.startswith(("HEAD", "PUT")) else "truncated-response"
+
+    storage.store_bytes(f"{place}/a", [b"x" * 200_000])
+    proxy.choose_fault = replace_after_first_response
+    with pytest.raises(SnapshotRefused, match="was replaced"):
+        storage.read_bytes(f"{place}/a")
 
 
 def test_a_silent_service_times_out(server: BucketServer, place: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3, "_READ_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(s3_client, "STALL_TIMEOUT_S", 0.05)
     log_in(monkeypatch, server, "reader")
     server.pause()
     try:
@@ -158,21 +241,18 @@ def test_a_silent_service_times_out(server: BucketServer, place: str, monkeypatc
         server.resume()
 
 
-def test_a_failed_multipart_upload_is_aborted(
-    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_multipart_upload_is_aborted(proxy: FaultInjectingProxy, place: str) -> None:
     def interrupted() -> Iterator[bytes]:
-        yield bytes(SMALL_PART_BYTES + 1)
+        yield bytes(PART_BYTES + 1)
         assert len(s3.unfinished_uploads(place)) == 1
         raise Crash
 
-    monkeypatch.setattr(s3, "_PART_BYTES", SMALL_PART_BYTES)
     storage.store_bytes(f"{place}/a", [b"old"])
     with pytest.raises(Crash):
         storage.store_bytes(f"{place}/a", interrupted())
     proxy.choose_fault = lambda request: "damaged-request" if "partNumber=2" in request else ""
     with pytest.raises(SnapshotRefused):
-        storage.store_bytes(f"{place}/a", [bytes(SMALL_PART_BYTES + 1)])
+        storage.store_bytes(f"{place}/a", [bytes(PART_BYTES + 1)])
     assert s3.unfinished_uploads(place) == []
     assert storage.read_bytes(f"{place}/a") == b"old"
 
@@ -201,8 +281,7 @@ def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
 def test_the_documented_policy_is_sufficient(
     server: BucketServer, proxy: FaultInjectingProxy, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(s3, "_PART_BYTES", SMALL_PART_BYTES)
-    sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", SMALL_PART_BYTES)]
+    sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", PART_BYTES)]
     path, (recipients, identities) = f"{POLICY_PLACE}/a.zip.age", new_key()
     log_in(monkeypatch, server, "documented")
     storage.probe_destination(POLICY_PLACE)
@@ -269,6 +348,7 @@ def test_a_bucket_under_faults_matches_the_model(
         finally:
             proxy.choose_fault = lambda _: ""
 
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "3")  # so that some operations fail
     if seed % 2 == 0:
         monkeypatch.setattr(s3, "_PART_BYTES", 2000)  # SeaweedFS has no minimum
     model = DestinationModel(place, tmp_path, seed, faults)

@@ -1,0 +1,273 @@
+"""The connection to the S3 service: clients, timeouts, retries and errors.
+
+A request fails only if the service makes no progress. Every function blocks, is thread-safe, and
+reports a failure as an OSError whose ``strerror`` is one line. botocore is imported on first use.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+
+MISSING_BOTO3_MESSAGE: Final = (
+    "S3 support needs the package boto3: run `pip install '.[s3]'` in a clone of dqlite_py, or pass "
+    "the bucket to `dqlite-py service set --snapshot-dir`"
+)
+NOT_S3_MESSAGE: Final = "the endpoint did not respond like an S3 service; check AWS_ENDPOINT_URL_S3"
+# TCP doubles its retransmission delay, so an outage of 20 s can silence a connection for 40 s.
+STALL_TIMEOUT_S: Final = 45.0
+_BRIEF_WAIT_S: Final = 1.0  # for a service that has never responded, or has been down for long
+_ATTEMPTS: Final = 8  # of one request, unless AWS_MAX_ATTEMPTS is set
+_RETRY_DELAY_S: Final = 0.5
+# A proxy can accept a whole request at once, and its progress to the service is then invisible.
+_SLOWEST_BYTES_PER_S: Final = 32 << 10
+_SMALL_BODY_BYTES: Final = 64 << 10
+_BODY_STEP_BYTES: Final = 5 << 20  # each timeout needs its own client, so sizes are rounded up
+_NOT_FOUND: Final = ("404", "NoSuchKey", "NoSuchUpload", "NotFound")
+_CREDENTIAL_STATUSES: Final = (400, 401, 403)  # an expired token is a 400
+_TRANSIENT_STATUSES: Final = (408, 429, 500, 502, 503, 504)
+_TRANSIENT_CODES: Final = ("IncompleteBody", "RequestTimeout", "SlowDown", "Throttling")
+_IAM_ACTIONS: Final = {
+    "AbortMultipartUpload": "s3:AbortMultipartUpload",
+    "DeleteObject": "s3:DeleteObject",
+    "GetObject": "s3:GetObject",
+    "HeadObject": "s3:GetObject",
+    "ListMultipartUploads": "s3:ListBucketMultipartUploads",
+    "ListObjectsV2": "s3:ListBucket",
+}
+
+
+class TransientError(OSError):
+    """A failure of the network, a proxy or the service that a retry may overcome."""
+
+
+class _Service:
+    """The S3 service that the environment names, with its clients and its reachability."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._session: Any = None
+        self._clients: dict[float, Any] = {}  # by timeout
+        self.has_responded = False
+        self._outage_began_s: float | None = None
+
+    def client(self, timeout_s: float) -> Any:
+        """Return a thread-safe client whose connections may be silent for ``timeout_s``."""
+        with self._lock:
+            if timeout_s not in self._clients:
+                self._clients[timeout_s] = _new_client(self._current_session(), timeout_s)
+            return self._clients[timeout_s]
+
+    def max_attempts(self) -> int:
+        """Return how often one request may be sent."""
+        with self._lock:
+            return int(self._current_session().get_config_variable("max_attempts") or _ATTEMPTS)
+
+    def _current_session(self) -> Any:
+        from botocore.session import get_session
+
+        if self._session is None:
+            self._session = get_session()
+            self._session.register_component("data_loader", _model_loader())
+        return self._session
+
+    def close_idle_connections(self) -> None:
+        """Make later requests connect again. Running requests finish."""
+        with self._lock:
+            for client in self._clients.values():
+                client.close()
+
+    def reload_credentials(self) -> None:
+        """Make the next request read a rotated credentials file."""
+        self.close_idle_connections()
+        with self._lock:
+            self._session, self._clients = None, {}
+
+    def record_response(self) -> None:
+        """Record that the service is reachable."""
+        self.has_responded, self._outage_began_s = True, None
+
+    def record_failure(self) -> float:
+        """Record a transient failure, and return the monotonic time until which to wait for the service.
+
+        All requests share one deadline, so that a series of them does not multiply the wait. A
+        service that has never responded gets none, because the endpoint is probably wrong.
+        """
+        self.close_idle_connections()  # a router may have forgotten them, and each would time out
+        began_s = self._outage_began_s = self._outage_began_s or time.monotonic()
+        return began_s + STALL_TIMEOUT_S if self.has_responded else 0.0
+
+
+_services: dict[object, _Service] = {}
+_services_lock: Final = threading.Lock()
+
+
+def _service() -> _Service:
+    """Return the service of this process, which is replaced after a fork or a change of the variables."""
+    names = (name for name in list(os.environ) if name.startswith("AWS_") or name.lower().endswith("_proxy"))
+    key = os.getpid(), frozenset((name, os.environ.get(name)) for name in names)
+    with _services_lock:
+        if key not in _services:
+            while _services:
+                _services.popitem()[1].close_idle_connections()
+            _services[key] = _Service()
+        return _services[key]
+
+
+def close_idle_connections() -> None:
+    """Close the connections that no request is using."""
+    _service().close_idle_connections()
+
+
+@cache
+def _model_loader() -> Any:
+    """Return the loader of botocore's API models, which never change and are slow to parse."""
+    from botocore.loaders import create_loader
+
+    return create_loader()
+
+
+def _new_client(session: Any, timeout_s: float) -> Any:
+    from botocore.config import Config
+
+    config = Config(
+        connect_timeout=timeout_s,  # urllib3 also applies it to each write
+        read_timeout=timeout_s,
+        retries={"mode": "standard", "total_max_attempts": 1},  # botocore cannot wait for an outage to end
+        # Uploads carry Content-MD5, which every S3-compatible service verifies. Many of them
+        # reject the trailing checksums that botocore adds by default.
+        request_checksum_calculation="when_required",
+    )
+    client = session.create_client("s3", config=config)
+    client.meta.events.register("before-sign.s3", _remove_expect_header)
+    return client
+
+
+def _remove_expect_header(request: Any, **_: object) -> None:
+    """Waiting for "100 Continue" costs a round trip, and a second behind a proxy that ignores the header."""
+    del request.headers["Expect"]
+
+
+def call(bucket: str, request: Callable[[Any], T], body_bytes: int = 0, *, waits: bool = True) -> T:
+    """Run ``request`` with a botocore client, and repeat it after transient failures.
+
+    ``request`` must be idempotent, and may send ``body_bytes``. If ``waits`` is false, it does not
+    outlast an outage.
+    """
+    service, timeout_s = _service(), STALL_TIMEOUT_S
+    if body_bytes > _SMALL_BODY_BYTES:
+        timeout_s += -(-body_bytes // _BODY_STEP_BYTES) * _BODY_STEP_BYTES / _SLOWEST_BYTES_PER_S
+        if not service.has_responded:  # otherwise an outage during this request would pass for a wrong endpoint
+            call(bucket, lambda client: _ping(client, bucket))
+    attempts = 0
+    while True:
+        began_s, attempts = time.monotonic(), attempts + 1
+        try:
+            return _attempt(service, request, timeout_s)
+        except TransientError:
+            deadline_s = service.record_failure()
+            if attempts >= service.max_attempts():
+                raise
+            if not _wait_for_response(service, bucket, max(deadline_s if waits else 0.0, began_s + _BRIEF_WAIT_S)):
+                raise
+
+
+def _wait_for_response(service: _Service, bucket: str, deadline_s: float) -> bool:
+    """Return whether the service responds by the deadline. Small requests spare the link a repeated body."""
+    while time.monotonic() < deadline_s:
+        time.sleep(_RETRY_DELAY_S)
+        try:
+            _attempt(service, lambda client: _ping(client, bucket), STALL_TIMEOUT_S)
+        except TransientError:
+            continue
+        return True
+    return False
+
+
+def _ping(client: Any, bucket: str) -> None:
+    """Send a request without a body. A refusal counts as a response, so this needs no permission."""
+    from botocore.exceptions import ClientError
+
+    try:
+        client.head_bucket(Bucket=bucket)
+    except ClientError as error:
+        if _is_transient(error):
+            raise
+
+
+def _attempt(service: _Service, request: Callable[[Any], T], timeout_s: float) -> T:
+    with _translate_errors(service):
+        result = request(service.client(timeout_s))
+    service.record_response()
+    return result
+
+
+def record_progress() -> None:
+    """Record that the service is responding to a request that has not finished yet."""
+    _service().record_response()
+
+
+@contextmanager
+def _translate_errors(service: _Service) -> Iterator[None]:
+    """Convert the exceptions of botocore to OSError."""
+    try:
+        from botocore import exceptions
+        from botocore.parsers import ResponseParserError
+        from urllib3.exceptions import HTTPError
+    except ImportError:
+        raise OSError(errno.ENOTSUP, MISSING_BOTO3_MESSAGE) from None
+    try:
+        yield
+    except exceptions.ClientError as error:
+        raise _service_error(service, error) from error
+    except exceptions.NoCredentialsError as error:
+        service.reload_credentials()
+        advice = "no S3 credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        raise OSError(errno.EACCES, advice) from error
+    except (KeyError, ResponseParserError) as error:
+        raise OSError(errno.EPROTO, NOT_S3_MESSAGE) from error
+    except (exceptions.ConnectionError, exceptions.HTTPClientError, exceptions.IncompleteReadError, HTTPError) as error:
+        raise TransientError(errno.EIO, _one_line(error)) from error
+    except (exceptions.BotoCoreError, ValueError) as error:  # ValueError: a bad setting
+        raise OSError(errno.EIO, _one_line(error)) from error
+
+
+def _service_error(service: _Service, error: Any) -> OSError:
+    text = _one_line(error)
+    if _is_transient(error):
+        return TransientError(errno.EIO, text)
+    service.record_response()
+    status, code = _status_and_code(error)
+    if code in _NOT_FOUND:
+        return OSError(errno.ENOENT, text)
+    if status == 412:
+        return OSError(errno.ESTALE, "the object was replaced while it was being read; retry")
+    if status in _CREDENTIAL_STATUSES:
+        service.reload_credentials()
+    if status == 403:
+        action = _IAM_ACTIONS.get(error.operation_name, "s3:PutObject")
+        advice = f"check the credentials, and that their policy allows {action}"
+        return OSError(errno.EACCES, f"{text.rstrip('.')}; {advice}")
+    return OSError(errno.EIO, text)
+
+
+def _is_transient(error: Any) -> bool:
+    status, code = _status_and_code(error)
+    return status in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES
+
+
+def _status_and_code(error: Any) -> tuple[int | None, str | None]:
+    return error.response.get("ResponseMetadata", {}).get("HTTPStatusCode"), error.response.get("Error", {}).get("Code")
+
+
+def _one_line(error: Exception) -> str:
+    # botocore's own count of retries is always 0.
+    return " ".join(str(error).split()).replace(" (reached max retries: 0)", "")
