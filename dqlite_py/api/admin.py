@@ -32,6 +32,8 @@ from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
+# The client reads nothing while it uploads a part to a bucket, perhaps repeatedly and on a slow link.
+SNAPSHOT_STALL_TIMEOUT_S = 900.0
 NEAR_QUOTA_RATIO: Final = 0.8
 # Matches the lines of PRAGMA integrity_check that are about an index.
 INDEX_PROBLEM_PATTERN: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
@@ -180,14 +182,14 @@ class AdminHandlers:
     async def _snapshot(self, _request: pb.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         """Stream a snapshot of all databases.
 
-        Raises NotRead if the client stops reading for a minute.
+        Raises NotRead if the client stops reading for ``SNAPSHOT_STALL_TIMEOUT_S``.
         """
         await send(pb.SnapshotResponse(member=self.member_name))
         async with aclosing(self.saver.stream_snapshot()) as chunks:
             async for chunk in chunks:
                 for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
                     data = chunk[start : start + SNAPSHOT_CHUNK_BYTES]
-                    await send_with_timeout(send, pb.SnapshotResponse(data=data))
+                    await send_with_timeout(send, pb.SnapshotResponse(data=data), SNAPSHOT_STALL_TIMEOUT_S)
 
 
 def redact_description(described: pb.DescribeResponse) -> None:

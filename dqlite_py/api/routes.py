@@ -132,14 +132,13 @@ def root_routes(service: str, **methods: Callable[[Any, Caller | None], Awaitabl
     return [make_route(f"/{service}/{name}", handler(work), Access.ROOT_GATE_ONLY) for name, work in methods.items()]
 
 
-async def send_with_timeout(send: SendResponse, message: Message) -> None:
-    """Send one message of a stream; raise NotRead if the client does not read it within
-    ``STALL_TIMEOUT_S``.
+async def send_with_timeout(send: SendResponse, message: Message, timeout_s: float = STALL_TIMEOUT_S) -> None:
+    """Send one message of a stream; raise NotRead if the client does not read it within ``timeout_s``.
 
     Handlers use this while they hold a scarce resource, such as a copy of a database.
     """
     try:
-        async with asyncio.timeout(STALL_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             await send(message)
     except TimeoutError:
         raise NotRead from None

@@ -241,6 +241,7 @@ NOTIFY_INTERVAL_S = 5.0  # or half of systemd's watchdog timeout, if that is les
 # Each notification extends the start timeout by this much. Joining, replaying the log and waiting
 # for a quorum may take any time, but a hung server stops notifying.
 START_TIMEOUT_EXTENSION_US = 60_000_000
+STOP_TIMEOUT_EXTENSION_US = 120_000_000  # while the final backup advances; it outlasts a request across an outage
 
 
 class ServerProcess:
@@ -279,6 +280,8 @@ class ServerProcess:
         state: dict[str, object] = {"STATUS": self._status(), "WATCHDOG": 1}
         if self.stop.is_set():
             state["STOPPING"] = 1
+            if self.host.final_backup.take_progress():
+                state["EXTEND_TIMEOUT_USEC"] = STOP_TIMEOUT_EXTENSION_US
         elif self._is_ready:
             state["READY"] = 1
         else:

@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from dqlite_py.backup import encryption, retention, snapshot_file, snapshot_names, storage
+from dqlite_py.backup import encryption, retention, s3, snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, UnreadableSnapshot, format_time
 from dqlite_py.backup.manifest import SnapshotManifest, SnapshotOrigin
@@ -159,11 +159,15 @@ def _save_from(
     Raises CallRefused or SnapshotRefused.
     """
     with ServerConnection(target) as server:
+        is_upload = s3.is_s3_url(path or directory)
+        expected_bytes = server.call(admin_pb2.DescribeRequest()).database_bytes if is_upload else 0
         responses = server.call_streaming(admin_pb2.SnapshotRequest())
         first = next(responses)
         path = path or _new_path(directory, name, first.member, recipients)
         chunks = _with_progress(response.data for response in responses)
-        return path, snapshot_file.store_snapshot_stream(path, chunks, recipients=recipients)
+        return path, snapshot_file.store_snapshot_stream(
+            path, chunks, recipients=recipients, expected_bytes=expected_bytes
+        )
 
 
 def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients) -> str:

@@ -13,14 +13,16 @@ from dqlite_py.backup.claims import CLAIM_POLL_INTERVAL_S, StopMarkerObserver
 from dqlite_py.backup.inventory import BackupInventory, BackupLister
 from dqlite_py.backup.newest import TimelineCopy, find_newest, is_empty
 from dqlite_py.backup.restore import RestoreSource, StagedDatabases
+from dqlite_py.backup.s3 import is_s3_url
+from dqlite_py.backup.s3_client import STALL_TIMEOUT_S
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.config import ServerConfig
 from dqlite_py.server.restore_source import restore_identities
 
-MAX_PREDECESSOR_WAIT_S: Final = 300.0
-MIRROR_TIMEOUT_S: Final = 30.0  # without progress in its listing
+MIRROR_TIMEOUT_S: Final = 30.0  # without progress in the listing of a directory
+_BUCKET_PROBE_TIMEOUT_S: Final = 2 * STALL_TIMEOUT_S  # outlasts an outage
 
 Stage = Callable[[RestoreSource], Awaitable[StagedDatabases]]
 log = logging.getLogger(__name__)
@@ -63,7 +65,9 @@ class AutoRestore:
         for inventory in inventories:
             if not is_empty(inventory):
                 break
-            storage.probe_destination(inventory.location)  # a missing directory, such as a share's, is listed as empty
+            # A missing directory, such as a share's, is listed as empty.
+            timeout_s = _BUCKET_PROBE_TIMEOUT_S if is_s3_url(inventory.location) else storage.PROBE_TIMEOUT_S
+            storage.probe_destination(inventory.location, timeout_s)
         used = [one for one in inventories if not is_empty(one)]
         self._used_locations = [one.location for one in used]
         for mirror in used[1:]:
@@ -72,13 +76,7 @@ class AutoRestore:
 
     async def _list_after_predecessors(self) -> list[BackupInventory]:
         now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + MAX_PREDECESSOR_WAIT_S
-        while markers := await self._markers.live_markers(inventories := await self._list(), now_s()):
-            if now_s() > deadline_s:
-                raise SnapshotRefused(
-                    reason=f"another server is still saving its last backup after {MAX_PREDECESSOR_WAIT_S:g} s "
-                    f"({markers[0]}). Start this server again when that one has exited"
-                )
+        while await self._markers.live_markers(inventories := await self._list(), now_s()):
             self._warn("waiting for a stopping server to save its last backup")
             await asyncio.sleep(CLAIM_POLL_INTERVAL_S)
         return inventories
@@ -88,8 +86,9 @@ class AutoRestore:
         inventories: list[BackupInventory] = []
         for location, lister in list(self._listers.items()):
             is_optional = not all(map(is_empty, inventories))
+            timeout_s = MIRROR_TIMEOUT_S if is_optional and not is_s3_url(location) else None  # S3 has its own
             try:
-                inventories.append(await run_in_backup_thread(lister.list, MIRROR_TIMEOUT_S if is_optional else None))
+                inventories.append(await run_in_backup_thread(lister.list, timeout_s))
             except SnapshotRefused as error:
                 if not is_optional:
                     raise

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dqlite_py.backup.storage import Overtaken, SnapshotRefused
+from dqlite_py.backup.storage import WRITE_PROGRESS, Overtaken, SnapshotRefused
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +42,12 @@ class FinalBackup:
             self.failure = None
         finally:
             self._ended.set()
+
+    def take_progress(self) -> bool:
+        """Return whether the backup is running, and has advanced since the last call."""
+        has_advanced = WRITE_PROGRESS.is_set()
+        WRITE_PROGRESS.clear()
+        return has_advanced and self.has_begun and not self._ended.is_set()
 
     async def wait(self) -> None:
         """Wait for the end of the backup, if it has begun."""

@@ -15,7 +15,6 @@ import pytest
 from dqlite_py.backup import claims, overlap
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.server import auto_restore
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, eventually, run
@@ -103,12 +102,8 @@ def test_a_replacement_waits_for_the_last_backup(container, tmp_path):
     assert not any(tmp_path.glob(".stopping-*"))
 
 
-def test_the_wait_is_bounded_and_the_marker_of_a_killed_server_expires(tmp_path, monkeypatch):
+def test_the_marker_of_a_killed_server_expires(tmp_path, monkeypatch):
     (tmp_path / ".stopping-1.claim").touch()
-    with monkeypatch.context() as patch:
-        patch.setattr(auto_restore, "MAX_PREDECESSOR_WAIT_S", 0)
-        with pytest.raises(SnapshotRefused, match="still saving"):
-            find_newest({"snapshot-dir": str(tmp_path)})
     monkeypatch.setattr(claims, "CLAIM_EXPIRY_S", 0)
     assert find_newest({"snapshot-dir": str(tmp_path)}) == []
     assert not any(tmp_path.iterdir())
