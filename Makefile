@@ -20,7 +20,7 @@ help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
 	@echo "make docs           build the manual as a searchable site: build/site/index.html"
 	@echo "make check          run the tests of the packages that changed since main"
-	@echo "make test           test every behaviour once"
+	@echo "make test           run the core tests; it needs only Python and make"
 	@echo "make test-all       run all quick tests, including those of jepsen/ and bench/"
 	@echo "make release-check  run the checks that a release must pass, and print one table; it resumes"
 	@echo "make nightly        run every long check in full, from a new seed; SEED=N resumes a run"
@@ -103,7 +103,7 @@ docs: $(DOCS)
 check: $(LIBRARIES)
 	$(BIN)/python -m tests.run --changed $(TEST_OPTIONS)
 
-test: $(LIBRARIES)
+test: $(DEV)
 	$(BIN)/python -m tests.run --level core $(TEST_OPTIONS)
 
 test-all: $(LIBRARIES)

@@ -44,4 +44,4 @@ jobs:
         if: matrix.python == '3.11' # the version for which mypy checks the types
       - run: make transcripts
       - run: make test
-      - run: make test-all TEST_OPTIONS='--level extended'
+      - run: make test-all TEST_OPTIONS='--level ci --level extended'

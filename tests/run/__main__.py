@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.run import changes, durations, shards
+from tests.run import changes, ci, durations, shards
 from tests.run.events import Event
-from tests.run.levels import QUICK_LEVELS, TOOL_TESTS
+from tests.run.levels import LIBRARY_TESTS, QUICK_LEVELS, TOOL_TESTS
 from tests.run.skips import missing_requirements
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -23,8 +23,9 @@ MAX_PROCESSES: Final = 8  # each needs its own range of ports
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__)
     scope = parser.add_mutually_exclusive_group()
-    scope.add_argument("--level", choices=QUICK_LEVELS, help="run only the tests of this level")
+    scope.add_argument("--level", action="append", choices=QUICK_LEVELS, help="run only the tests of these levels")
     scope.add_argument("--changed", action="store_true", help="run the tests for the changes since main")
+    scope.add_argument("--ci", action="store_true", help="run the tests that tests/run/ci.py selects")
     scope.add_argument("--record", action="store_true", help=f"update {durations.RECORD.name} if all tests pass")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--processes", type=int, choices=range(1, MAX_PROCESSES + 1), default=PROCESSES)
@@ -58,15 +59,40 @@ def pytest_options(arguments: argparse.Namespace) -> list[str]:
     return options + ["--exitfirst"] * arguments.exitfirst + ["--no-nightly"] * arguments.no_nightly
 
 
-def levels_by_file(files: Sequence[str], level: str | None, selection: changes.Selection) -> dict[str, Sequence[str]]:
+def select(
+    arguments: argparse.Namespace, files: Sequence[str], costs: durations.Costs
+) -> tuple[Sequence[str], changes.Selection, list[str]]:
+    """Return the levels of a run, its selection, and the changed files, and print the choice. Raises CannotSelect."""
+    if arguments.changed:
+        changed = changes.changed_files(ROOT)
+        selection = changes.select(ROOT, changed)
+        if not changed:
+            print("No file differs from main, so only the smoke tests run.")
+        print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
+        return ci.LEVELS, selection, changed
+    if arguments.ci:
+        changed, has_base = ci.changes_since_base(ROOT)
+        subjects = ci.select(ROOT, changed, has_base=has_base)
+        if not has_base:
+            print("There is no base to compare with, so a fixed set of slow files stands for all subjects.")
+        print(f"Selected even if slow: {' '.join(subjects)}")
+        return ci.LEVELS, changes.Selection(("tests/",), (*subjects, *ci.quick_files(files, costs))), changed
+    return arguments.level or (), changes.Selection(("tests/",), ()), []
+
+
+def levels_by_file(
+    files: Sequence[str], levels: Sequence[str], selection: changes.Selection
+) -> dict[str, Sequence[str]]:
     """Return the files that the run collects, each with the levels that it runs of them."""
-    if level is None:
+    if not levels:
         return dict.fromkeys(files, QUICK_LEVELS)
     chosen = [file for file in files if file.startswith(selection.core)]
-    if level == "core":
+    if "extended" not in levels:
         chosen = [file for file in chosen if not file.startswith(TOOL_TESTS)]
+    if set(levels) == {"core"}:
+        chosen = [file for file in chosen if not file.startswith(LIBRARY_TESTS)]
     whole = [file for file in files if file.startswith(selection.whole)]
-    return dict.fromkeys(chosen, (level,)) | dict.fromkeys(whole, QUICK_LEVELS)
+    return dict.fromkeys(chosen, levels) | dict.fromkeys(whole, QUICK_LEVELS)
 
 
 def summary(events: Sequence[Event], uncollected: Sequence[str], costs: durations.Costs, took_s: float) -> str:
@@ -86,35 +112,33 @@ def summary(events: Sequence[Event], uncollected: Sequence[str], costs: duration
 def main() -> int:
     """Return 0 if tests ran and all passed, 1 if not, and 2 if no tests can be selected."""
     arguments, started_s = parse_arguments(), time.monotonic()
-    level, selection, changed = arguments.level, changes.Selection(core=("tests/",), whole=()), []
-    if arguments.changed:
-        try:
-            changed = changes.changed_files(ROOT)
-            level, selection = "core", changes.select(ROOT, changed)
-        except changes.CannotSelect as error:
-            print(error, file=sys.stderr)
-            return 2
-        if not changed:
-            print("No file differs from main, so only the smoke tests run.")
-        print(f"Selected: {' '.join(sorted({*selection.core, *selection.whole}))}")
     passed = set(arguments.passed.read_text().split()) if arguments.passed and arguments.passed.exists() else set()
     files = [file for file in files_below(arguments.paths or [ROOT / "tests"]) if file not in passed]
     if passed:
         print(f"An earlier run has passed {len(passed)} test files.")
-    costs, chosen = durations.load(), levels_by_file(files, level, selection)
+    costs = durations.load()
+    try:
+        levels, selection, changed = select(arguments, files, costs)
+    except changes.CannotSelect as error:
+        print(error, file=sys.stderr)
+        return 2
+    chosen = levels_by_file(files, levels, selection)
     long = ["long"] * arguments.long
-    expected_s = {file: durations.expected_s(costs, file, [*levels, *long]) for file, levels in chosen.items()}
+    expected_s = {file: durations.expected_s(costs, file, [*its, *long]) for file, its in chosen.items()}
     groups = durations.distribute(expected_s, arguments.processes)
     minutes = sum(expected_s.values()) / PROCESSES / 60
     estimate = "" if long else f", which takes about {max(minutes, 1):.0f} min on two cores"
     print(f"Running {len(chosen)} test files{estimate}.", flush=True)
     options = [f"--whole={path}" for path in selection.whole]
-    options += [f"--level={level}"] * bool(level) + pytest_options(arguments)
+    options += [f"--level={level}" for level in levels] + pytest_options(arguments)
     result = shards.run(ROOT, groups, options)
     for missing in missing_requirements(event.skip_reason for event in result.events):
         print(f"{missing.tests:5} skipped for {missing.name}: {missing.reason}")
     uncollected = [file for file in files if file not in chosen]
     print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
+    if arguments.record and not long:
+        durations.save_report(result.events)
+        print(f"{durations.REPORT.relative_to(ROOT)} has the duration of each test.")
     tested = {event.file for event in result.events if event.outcome == "passed"}
     if not result.is_success or not (tested or passed):
         if arguments.passed:

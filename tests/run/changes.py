@@ -1,69 +1,100 @@
-"""The tables with which ``make check`` selects the tests for a change."""
+"""The tables with which ``make check`` and ``.ci/run`` select the tests for a change."""
 
 from __future__ import annotations
 
 import subprocess
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from tests.run.durations import ROOT
 from tests.run.levels import TOOL_TESTS
 
 ALWAYS: Final = ("tests/test_imports.py", "tests/server/test_start_and_stop.py")
 """The smoke tests of every check: each module imports, and a server starts."""
 
+INSTALLATION: Final = "install operators cli/test_*service*.py cli/test_help.py cli/test_manual.py"
+
 TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "__init__.py": "test_public_package.py",
     "__main__.py": "cli",
-    "api": "api auth",
-    "auth": "auth",
-    "backup": "backup",
-    "cli": "cli config backup",
-    "client": "client",
+    "api": "api auth simulation/test_stale_members.py simulation/test_revocation.py",
+    "api/hrana": "api/hrana libsql_clients session/interleaving",
+    "auth": "auth simulation/test_revocation.py",
+    "backup": "backup upgrade/test_upgrade_files.py",
+    "cli": "cli config backup compatibility",
+    "cli/demo": "cli/test_demo*.py",
+    "cli/installer": INSTALLATION,
+    "cli/k3s_findings.py": f"{INSTALLATION} cli/test_status_findings.py",
+    "cli/key_restore": "cli/key_restore accidents",
+    "cli/provision.py": f"{INSTALLATION} cluster/test_enrollment.py cluster/test_ca_rotation.py",
+    "cli/recovery": f"{INSTALLATION} cli/test_recovery_*.py",
+    "cli/service*.py": INSTALLATION,
+    "cli/shell": "cli compatibility",
+    "cli/status.py": "cli status",
+    "cli/stopped_services.py": INSTALLATION,
+    "cli/transfer.py": "cli transfer",
+    "cli/unit_syntax.py": INSTALLATION,
+    "cli/virtual_ip_status.py": INSTALLATION,
+    "cli/webhook.py": "cli webhooks",
+    "client": "client compatibility libraries sql/changes/test_feed_under_faults.py",
     "cluster": "cluster operators",
     "concurrency": "concurrency",
-    "config": "config",
+    "config": "config compatibility server/test_flags_on_servers.py",
     "crc32.py": "test_crc32.py journal",
     "django": "django",
     "embedded": "embedded",
     "errors.py": "test_errors.py api",
-    "http": "http",
-    "journal": "journal",
-    "kubernetes": "test_kubernetes_storage.py cli",
-    "kv": "kv watch lease",
+    "http": "http abuse",
+    "journal": "journal replica/test_replica_full_disk.py simulation/test_failed_syncs.py",
+    "kubernetes": "test_kubernetes_storage.py cli kubernetes",
+    "kv": "kv watch lease auth conformance differential simulation/test_filling.py",
     "lease": "lease",
-    "loop": "loop",
+    "loop": "loop sql/test_bulkheads.py",
     "metrics": "metrics",
     "pb": "api",
-    "peers": "peers",
+    "peers": "peers upgrade/test_upgrade.py",
     "py.typed": "test_public_package.py",
     "raft": "raft simulation",
     "redirection": "redirection",
     "released_errors.py": "session",
-    "replica": "replica simulation",
+    "replica": "replica simulation sql/test_bulkheads.py sql/test_fair_shares.py",
+    "replica/write": (
+        "replica simulation sql/test_sql_locks.py sql/test_sql_pipelining.py sql/test_sql_disk_space.py "
+        "api/hrana/test_hrana_faults.py"
+    ),
     "requirements": "install",
     "seams.py": "journal system",
     "server": "server",
     "session": "session client api/hrana",
-    "sql": "sql",
-    "sqlite": "sqlite user_sql vfs",
+    "sql": "sql auth/test_auth_hardening.py simulation/test_revocation.py",
+    "sqlite": "sqlite user_sql vfs sql/test_bulkheads.py sql/restore/test_restore_rules.py",
     "sqltext": "sqltext client user_sql",
     "status": "status",
     "system": "system",
+    "system/tls": "system cluster/test_ca_rotation.py cluster/test_enrollment.py",
     "transfer": "transfer",
-    "user_sql": "user_sql sqlite sql",
-    "version.py": "test_public_package.py",
-    "vfs": "vfs sqlite",
+    "user_sql": "user_sql sqlite sql api/hrana/test_hrana_programs.py client/programs/test_programs_on_a_cluster.py",
+    "version.py": "test_public_package.py api/test_product_version.py",
+    "vfs": ("vfs sqlite replica/test_replica_full_disk.py simulation/test_damaged_pages.py sql/test_sql_disk_space.py"),
     "watch": "watch",
     "webhooks": "webhooks",
 }
-"""For each entry of dqlite_py/, the directories and files of tests/ that test it."""
+"""For the packages, subpackages and modules of dqlite_py/, the directories and files of tests/ that test them.
+
+The longest key that matches a path decides. Keys and file names may contain ``*``.
+"""
 
 TESTS_BY_TOP_LEVEL: Final[Mapping[str, str]] = {
-    ".github": "install run",
+    ".github": "install/test_release_files.py run",
     "bench": "bench",
     "deploy": "install",
+    "deploy/ansible": "install/test_*ansible*.py",
+    "deploy/grafana-dashboard.json": "metrics/test_alerts.py",
+    "deploy/haproxy.cfg": "libsql_clients/test_load_balancing.py",
+    "deploy/prometheus-alerts.yaml": "metrics/test_alerts.py install/test_chart_objects.py",
     "docs": "docs",
     "harness": "harness conformance",
     "install.sh": "install",
@@ -85,7 +116,7 @@ class CannotSelect(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Prefixes of paths: the core tests below ``core`` run, and all quick tests below ``whole``."""
+    """Prefixes of paths: the tests of the run's levels below ``core``, and all quick tests below ``whole``."""
 
     core: tuple[str, ...]
     whole: tuple[str, ...]
@@ -141,8 +172,18 @@ def prefixes_for(path: str) -> list[str]:
     top, *below = path.split("/")
     if top == "tests":
         return [f"tests/{below[0]}/"]
-    names = TESTS_BY_PACKAGE.get(below[0], "") if top == "dqlite_py" else TESTS_BY_TOP_LEVEL.get(top, "")
-    return [f"tests/{name}" if name.endswith(".py") else f"tests/{name}/" for name in names.split()]
+    table, name = (TESTS_BY_PACKAGE, "/".join(below)) if top == "dqlite_py" else (TESTS_BY_TOP_LEVEL, path)
+    keys = [key for key in table if fnmatchcase(name, key) or name.startswith(f"{key}/")]
+    return prefixes_of(table[max(keys, key=len)]) if keys else []
+
+
+def prefixes_of(names: str) -> list[str]:
+    """Return the prefixes for a list of directories and files of tests/. A pattern without a match stays as it is."""
+    prefixes = []
+    for name in names.split():
+        files = sorted(str(file.relative_to(ROOT)) for file in ROOT.glob(f"tests/{name}")) if "*" in name else []
+        prefixes += files or [f"tests/{name}" if name.endswith(".py") else f"tests/{name}/"]
+    return prefixes
 
 
 def changed_files(root: Path) -> list[str]:
@@ -161,6 +202,12 @@ def changed_files(root: Path) -> list[str]:
     if differing.returncode or untracked.returncode:
         raise CannotSelect(f"cannot tell what has changed: {(differing.stderr + untracked.stderr).strip()}")
     return (differing.stdout + untracked.stdout).split("\0")[:-1]
+
+
+def has_own_commits(root: Path) -> bool:
+    """Return whether the checkout has a commit that main lacks. It has none in a fresh clone of main."""
+    codes = (_git(root, "merge-base", "--is-ancestor", "HEAD", name).returncode for name in BASE_BRANCHES)
+    return 0 not in codes
 
 
 def _git(root: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

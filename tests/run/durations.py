@@ -1,6 +1,7 @@
 """The recorded durations of the test files, and the distribution of files among processes.
 
-The record only balances the processes and estimates counts. A file without a record still runs.
+The record balances the processes, estimates counts, and tells ``.ci/run`` which files are slow.
+A file without a record always runs.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from tests.run.levels import QUICK_LEVELS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 RECORD: Final = Path(__file__).with_name("durations.csv")
+REPORT: Final = ROOT / "build/test-durations.csv"
 UNRECORDED_S: Final = 5.0
 UNRECORDED_LONG_S: Final = 60.0
 COLLECTION_S: Final = 0.1  # for each file, even if all its tests are deselected
@@ -60,6 +62,15 @@ def save(events: Iterable[Event], path: Path = RECORD, levels: Sequence[str] = Q
     rows = [(*key, cost.tests, f"{cost.duration_s:.1f}") for key, cost in sorted(costs.items())]
     with path.open("w", newline="") as file:
         csv.writer(file, lineterminator="\n").writerows([("file", "level", "tests", "seconds"), *rows])
+
+
+def save_report(events: Iterable[Event], path: Path = REPORT) -> None:
+    """Write the duration of each test that ran, including its fixtures. The slowest comes first."""
+    ran = sorted((event for event in events if event.outcome != "deselected"), key=lambda event: -event.duration_s)
+    rows = [(f"{event.duration_s:.2f}", event.level, event.outcome, event.node_id) for event in ran]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows([("seconds", "level", "outcome", "test"), *rows])
 
 
 def expected_s(costs: Costs, file: str, levels: Sequence[str]) -> float:

@@ -3,6 +3,8 @@
 - ``core`` is what ``make test`` runs: the tests in one process, and those with servers that have
   the marker ``core``. They run with the first value of a parameter ``seed`` only, and a test with
   the marker ``sampled`` runs with its first case only.
+- ``ci`` is what ``.ci/run`` adds for every change: the tests that are too slow for the core level. The marker
+  ``ci`` moves a test there, and ``sampled("ci")`` all its cases but the first. Further seeds stay extended.
 - ``extended`` is what ``make test-all`` adds: the remaining seeds and cases, the other tests with
   servers, the tests with the marker ``extended``, and those of the test tools, such as jepsen/ and bench/.
 - ``long`` is what only ``--long`` runs: the tests with that marker. ``sampling`` selects among them.
@@ -15,14 +17,15 @@ from typing import Final
 
 import pytest
 
-QUICK_LEVELS: Final = ("core", "extended")
+QUICK_LEVELS: Final = ("core", "ci", "extended")
 TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/", "tests/mutants/", "tests/run/", "tests/surface/")
+LIBRARY_TESTS: Final = "tests/libraries/"  # never core tests, because `make test` does not install the libraries
 QUICK_TIMEOUT_S: Final = 900  # a test that hangs fails by name, and the others still run
 LEVEL: Final = pytest.StashKey[str]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--level", choices=QUICK_LEVELS, help="run only the quick tests of this level")
+    parser.addoption("--level", action="append", choices=QUICK_LEVELS, help="run only the quick tests of these levels")
     parser.addoption(
         "--whole",
         action="append",
@@ -37,8 +40,9 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in (
         "process: starts real servers; `make test` leaves it out unless it is marked `core`",
         "core: `make test` runs it although it starts servers",
+        "ci: `make test` leaves it out, and `.ci/run` runs it for every change",
         "extended: `make test` leaves it out, and `make test-all` runs it",
-        "sampled: `make test` runs its first case, and `make test-all` the others",
+        "sampled(level='extended'): `make test` runs its first case, and the others have this level",
         "long: runs only with --long, as in `make release-check` and `make nightly`",
     ):
         config.addinivalue_line("markers", marker)
@@ -65,17 +69,30 @@ def _is_requested(item: pytest.Item) -> bool:
     options = item.config.option
     if item.stash[LEVEL] == "long":
         return options.long
-    return options.level in (None, item.stash[LEVEL]) or item.nodeid.startswith(tuple(options.whole))
+    return item.stash[LEVEL] in (options.level or QUICK_LEVELS) or item.nodeid.startswith(tuple(options.whole))
 
 
 def _levels(items: Sequence[pytest.Item]) -> Iterator[str]:
-    core_samples: set[tuple[str, str]] = set()
+    seeded, sampled = set[tuple[str, str]](), set[str]()
     for item in items:
         level = _declared_level(item)
-        if level == "core" and (sample := _sample_key(item)):
-            level = "extended" if sample in core_samples else "core"
-            core_samples.add(sample)
+        if level == "core" and item.nodeid.startswith(LIBRARY_TESTS):
+            level = "ci"
+        if level in ("core", "ci") and (key := seed_key(item)):
+            level = "extended" if key in seeded else level
+            seeded.add(key)
+        if level in ("core", "ci") and (marker := item.get_closest_marker("sampled")):
+            function = item.nodeid.partition("[")[0]
+            level = _level_of_other_cases(marker) if function in sampled else level
+            sampled.add(function)
         yield level
+
+
+def _level_of_other_cases(sampled: pytest.Mark) -> str:
+    level = sampled.args[0] if sampled.args else sampled.kwargs.get("level", "extended")
+    if level not in ("ci", "extended"):
+        raise pytest.UsageError(f"the marker `sampled` takes 'ci' or 'extended', not {level!r}")
+    return level
 
 
 def _declared_level(item: pytest.Item) -> str:
@@ -83,16 +100,13 @@ def _declared_level(item: pytest.Item) -> str:
         return "long"
     if item.nodeid.startswith(TOOL_TESTS):
         return "extended"
+    starts_servers = bool(item.get_closest_marker("process"))
     # The closest marker decides, so that one test can differ from its module.
-    for marker in item.iter_markers():
-        if marker.name in QUICK_LEVELS:
+    for node, marker in item.iter_markers_with_node():
+        # A module's marker `ci` applies only to its tests in one process.
+        if marker.name in QUICK_LEVELS and not (marker.name == "ci" and starts_servers and node is not item):
             return marker.name
-    return "extended" if item.get_closest_marker("process") else "core"
-
-
-def _sample_key(item: pytest.Item) -> tuple[str, str] | None:
-    """Return a key that is equal for the cases of which only the first is a core test, if any."""
-    return (item.nodeid.partition("[")[0], "") if item.get_closest_marker("sampled") else seed_key(item)
+    return "extended" if starts_servers else "core"
 
 
 def seed_key(item: pytest.Item) -> tuple[str, str] | None:

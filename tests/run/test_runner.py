@@ -33,9 +33,27 @@ def test_random(kind, seed): pass
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", "xy")
 def test_cases(case): pass
+@pytest.mark.sampled("ci")
+@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("case", "xy")
+def test_costly_cases(case, seed): pass
+@pytest.mark.ci
+@pytest.mark.process
+def test_ci_server(): pass
+@pytest.mark.ci
+class TestCostly:
+    @pytest.mark.parametrize("seed", [0, 1])
+    def test_costly(self, seed): pass
+    @pytest.mark.core
+    def test_basic(self): pass
+    @pytest.mark.process
+    def test_costly_server(self): pass
 """
-CORE = {"cases[x]", "in_process", "core_server", "random[a-0]", "random[b-0]"}
+CORE = {"cases[x]", "costly_cases[x-0]", "basic", "in_process", "core_server", "random[a-0]", "random[b-0]"}
+CI = {"costly_cases[y-0]", "ci_server", "costly[0]"}
 EXTENDED = {"cases[y]", "slow", "server", "random[a-1]", "random[b-1]"}
+EXTENDED |= {"costly_cases[x-1]", "costly_cases[y-1]", "costly[1]", "costly_server"}
+QUICK = CORE | CI | EXTENDED
 SEEDS = """
 import pytest
 
@@ -81,16 +99,18 @@ def names(result, outcome):
     ("options", "expected"),
     [
         (["--level=core"], CORE),
+        (["--level=ci"], CI),
+        (["--level=core", "--level=ci"], CORE | CI),
         (["--level=extended"], EXTENDED),
-        ([], CORE | EXTENDED),
-        (["--level=core", "--whole=test_0.py"], CORE | EXTENDED),
+        ([], QUICK),
+        (["--level=core", "--whole=test_0.py"], QUICK),
     ],
 )
 def test_a_level_deselects_the_other_tests_and_skips_none(run, options, expected):
     result = run(LEVELS, options=options)
     assert result.is_success
     assert names(result, "passed") == expected
-    assert names(result, "deselected") == (CORE | EXTENDED | {"long", "random[a-9]", "random[b-9]"}) - expected
+    assert names(result, "deselected") == (QUICK | {"long", "random[a-9]", "random[b-9]"}) - expected
     assert names(result, "skipped") == set()
 
 
@@ -113,6 +133,17 @@ def test_recording_one_level_keeps_the_others_and_drops_deleted_files(tmp_path):
     durations.save([Event(name, "passed", "core", 1.0) for name in (file, "tests/test_deleted.py")], record)
     durations.save([Event(file, "passed", level, 7.0) for level in ("core", "long")], record, ["long"])
     assert durations.load(record) == {file: {"core": durations.Cost(1, 1.0), "long": durations.Cost(1, 7.0)}}
+
+
+def test_the_report_lists_the_tests_that_ran_with_the_slowest_first(tmp_path):
+    events = [Event("a", "passed", "core", 0.5), Event("b", "deselected", "long"), Event("c", "failed", "ci", 12.0)]
+    durations.save_report(events, report := tmp_path / "build/report.csv")
+    assert report.read_text().split() == ["seconds,level,outcome,test", "12.00,ci,failed,c", "0.50,core,passed,a"]
+
+
+def test_a_sample_with_an_unknown_level_is_refused(run, capsys):
+    assert not run(LEVELS.replace('sampled("ci")', 'sampled("cii")')).is_success
+    assert "cii" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("run")
