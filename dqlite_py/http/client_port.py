@@ -348,6 +348,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._port = port
         self._handshake = handshake
         self._first_bytes = b""
+        self._checks = 0
         self.idle_since_s = port.loop.time()
         self._transport: asyncio.Transport | None = None
 
@@ -388,8 +389,13 @@ class ProtocolDetector(asyncio.Protocol):
             self._transport.abort()
 
     def check_timeouts(self, now_s: float) -> None:
-        """Close the connection if the client has not identified its protocol in time."""
-        if now_s - self.idle_since_s > FIRST_BYTES_TIMEOUT_S:
+        """Close the connection if the client has not identified its protocol in time.
+
+        A stall of the event loop does not count, because the request may be waiting in the socket.
+        """
+        self._checks += 1
+        attended_s = min(now_s - self.idle_since_s, self._checks * TIMEOUT_CHECK_INTERVAL_S)
+        if attended_s > FIRST_BYTES_TIMEOUT_S:
             self.abort(CloseReason.SLOW_WRITER)
 
     def _hand_over(self, transport: asyncio.Transport, *, speaks_h2: bool) -> None:

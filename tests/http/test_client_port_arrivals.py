@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
+import time
 import weakref
 from typing import Any
 
 import pytest
+import uvloop
 
+from dqlite_py.http import client_port
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
 from tests.http.grpc_harness import LARGE_BUDGET_LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
+from tests.http.minimal_port import port
 from tests.kit.clients import raw_h2 as h2
 from tests.kit.fakes.transport import replies, settle
 
@@ -176,6 +181,41 @@ def test_a_client_that_sends_nothing_times_out(said: bytes) -> None:
 
     site = serving(scene)
     assert site.counted == ["slow_writer"]
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_request_that_arrives_while_the_event_loop_stalls_is_served(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_port, "FIRST_BYTES_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(client_port, "TIMEOUT_CHECK_INTERVAL_S", 0.02)
+
+    class Stalling(asyncio.Protocol):
+        """Blocks the loop in an I/O callback, after which uvloop runs its timers before it polls again."""
+
+        def data_received(self, data: bytes) -> None:
+            client.sendall(data)
+            time.sleep(0.3)
+
+    async def main() -> bytes:
+        loop, server = asyncio.get_running_loop(), port()
+        (number,) = await server.start([client_port.ListenerConfig("127.0.0.1", 0)])
+        transport, _ = await loop.connect_accepted_socket(Stalling, busy)
+        try:
+            async with asyncio.timeout(60):
+                await loop.sock_connect(client, ("127.0.0.1", number))
+                while not len(server.connections):
+                    await asyncio.sleep(0)
+                trigger.sendall(REQUEST)
+                return await loop.sock_recv(client, 100)
+        finally:
+            transport.close()
+            await server.stop(0.0)
+
+    trigger, busy = socket.socketpair()
+    with trigger, busy, socket.socket() as client:
+        client.setblocking(False)
+        assert run(main()).startswith(b"HTTP/1.1 404 ")
 
 
 def test_a_client_that_disconnects_before_sending_is_unregistered() -> None:
